@@ -45,7 +45,12 @@ def _parse() -> argparse.Namespace:
     add("parts", nargs="*", metavar="PART")
     add("--only", metavar="A,B", help=f"formats: {', '.join(release.FORMATS)}")
     add("--dist", metavar="DIR", type=Path, default=CHECKOUT / "dist", help="default: dist")
-    add("--program", metavar="FILE", type=_path, help="use this program instead of building one")
+    add(
+        "--program",
+        metavar="FILE",
+        type=_path,
+        help="use this program, and the coracle-jepsen beside it, instead of building them",
+    )
     add(
         "--modules",
         metavar="DIR",
@@ -84,6 +89,8 @@ def _build(options: argparse.Namespace) -> None:
     starts_node = "check" in options.parts and not options.endpoint and target.system() == "glibc"
     if (options.servers or starts_node) and not options.program:
         build.checkout()
+    if set(options.servers) - {"image", "chart"} and not options.program:
+        build.harness()
     if options.clients and not options.modules:
         modules.checkout()
 

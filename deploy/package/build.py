@@ -1,4 +1,4 @@
-"""Compiles the program that all packages contain."""
+"""Compiles the program that all packages contain, and the fault harness."""
 
 import os
 import shutil
@@ -12,6 +12,8 @@ from host import CACHE, CHECKOUT, expect, install, run, say
 
 FEATURES = ("cloud", "jemalloc", "otlp")
 PROGRAM = CACHE / "programs" / "checkout"
+# The harness lies beside the program, here and in a package.
+HARNESS = "coracle-jepsen"
 
 # libclang: bindgen reads RocksDB's header. make: jemalloc. binutils: ar and readelf.
 TOOLS = ("libclang-dev", "make", "binutils")
@@ -28,6 +30,14 @@ def checkout() -> Path:
     revision = source.revision()
     _compile(source.of_checkout(), revision, PROGRAM)
     return PROGRAM
+
+
+def harness() -> None:
+    """Builds the fault harness on its own, so that its features do not reach the program."""
+    say(f"building {HARNESS}")
+    targets = ["-p", HARNESS, "--bin", HARNESS]
+    built = _cargo_build(source.of_checkout(), source.revision(), *targets)
+    _keep(built / HARNESS, PROGRAM.with_name(HARNESS))
 
 
 def commit(name: str) -> Path:
@@ -56,7 +66,10 @@ def rocksdb_variables(directory: str) -> dict[str, str]:
 
 def _compile(tree: Path, revision: str, program: Path) -> None:
     say(f"building {source.version(tree)} ({revision}); the first time takes an hour of CPU")
-    built = _cargo_build(tree, revision) / "coracle"
+    _keep(_cargo_build(tree, revision) / "coracle", program)
+
+
+def _keep(built: Path, program: Path) -> None:
     obstacles = elf.needs(built).obstacles()
     expect(not obstacles, f"{built} is not portable: it {', '.join(obstacles)}")
     program.parent.mkdir(exist_ok=True)

@@ -61,6 +61,10 @@ FILES = (
     f"{DOCUMENTS}/THIRD-PARTY-LICENSES.txt",
 )
 
+# Tests the packaged program with the packaged harness, without root.
+UNDER_FAULTS = """cd /tmp; setpriv --reuid=nobody --regid=nogroup --clear-groups \
+    coracle-jepsen test -- sh -ec 'for n in $(seq 30); do coracle put a $n; sleep 1; done'"""
+
 # Evaluates the file as needrestart does.
 NEEDRESTART_SKIPS_THE_NODE = f"""
     my %nrconf; eval `cat /{NEEDRESTART}`; die $@ if $@;
@@ -76,6 +80,7 @@ def installation(kind: str, release: Release) -> None:
         for machine in cluster.machines:
             _apply(machine, procedure.install, release.verified(kind))
             _expect_installed(machine, procedure)
+        cluster.machines[0].shell(UNDER_FAULTS)
         _issue_credentials(cluster)
         _start(cluster)
         cluster.initialize()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import target
-from build import FEATURES
+from build import FEATURES, HARNESS
 from host import run
 
 _NAME = re.compile(r"(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE)([-._].*)?", re.IGNORECASE)
@@ -17,10 +17,10 @@ _PATTERNS = ("*", "*/*", "*/*/*")
 
 
 def of_program(tree: Path) -> str:
-    """Returns the texts for `coracle`."""
+    """Returns the texts for `coracle` and the fault harness."""
     header = "The licence files of the packages that THIRD-PARTY-LICENSES.md lists.\n"
     features = ["--features", ",".join(f"coracle-cli/{name}" for name in FEATURES)]
-    crates = _collect(tree, header, ["-p", "coracle-cli"], ["--locked", *features])
+    crates = _collect(tree, header, ["-p", "coracle-cli", "-p", HARNESS], ["--locked", *features])
     page = sorted(tree.glob("cli/console/web/vendor/*/LICENSE"))
     parts = ("\n".join(["=" * 80, f"{it.parent.name}/LICENSE", "", it.read_text()]) for it in page)
     return "\n".join([crates, *parts])

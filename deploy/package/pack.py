@@ -16,6 +16,7 @@ import rpm
 import source
 import tarball
 import wheel_file
+from build import HARNESS
 from host import CACHE, CHECKOUT, empty_directory, expect, install, say, scratch_directory, write
 from release import FORMATS, PREVIOUS_COMMIT, Release, version_of
 
@@ -43,6 +44,11 @@ def current(program: Path, release: Release, formats: Sequence[str]) -> None:
     _version(program, CHECKOUT)
     with scratch_directory() as scratch:
         payload.lay_out(program, CHECKOUT, scratch / "usr", release.file("debug"))
+        harness = program.with_name(HARNESS)
+        if harness.is_file():
+            payload.add_program(harness, scratch / "usr/bin" / HARNESS)
+        elif set(formats) - {"image", "chart"}:
+            say(f"warning: {release.version} is not for release: {harness} is missing")
         texts = scratch / "usr" / payload.DOCUMENTS / "THIRD-PARTY-LICENSES.txt"
         write(texts, notices.of_program(CHECKOUT))
         _make(release, scratch, source.revision(), formats)

@@ -54,9 +54,7 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
         run("objcopy", "--only-keep-debug", "--compress-debug-sections=zlib", program, debug)
         debug.chmod(0o644)
         link = [f"--add-gnu-debuglink={debug}"]
-    # The symbol table stays, so that backtraces name functions.
-    run("objcopy", "--strip-debug", *link, program, installed)
-    installed.chmod(0o755)
+    add_program(program, installed, *link)
 
     for unit in UNITS:
         # The sources of an earlier release have fewer units.
@@ -79,6 +77,12 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
     for page in list(manual.iterdir()):
         Path(f"{page}.gz").write_bytes(gzip.compress(page.read_bytes(), mtime=0))
         page.unlink()
+
+
+def add_program(program: Path, installed: Path, *options: str) -> None:
+    """Copies a program without its line tables. Symbols stay, so that backtraces name functions."""
+    run("objcopy", "--strip-debug", *options, program, installed)
+    installed.chmod(0o755)
 
 
 def set_times(root: Path, time: int) -> None:

@@ -35,7 +35,7 @@ set -e
 {after_removal}
 %files
 %defattr(-,root,root,-)
-/usr/bin/coracle
+/usr/bin/coracle*
 /usr/share/coracle
 {units}
 {completions}

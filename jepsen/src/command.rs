@@ -12,9 +12,9 @@ use clap::{Parser, Subcommand, ValueEnum};
 use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::scenario::{
-    backup, clients, elastic, everything, exactly_once, failover, grow, hot, lost, plan, reads,
-    reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow, standby,
-    steps, traces, transactions, upgrade,
+    application, backup, clients, elastic, everything, exactly_once, failover, grow, hot, lost,
+    plan, reads, reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow,
+    standby, steps, traces, transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -47,6 +47,12 @@ impl Args {
 /// The harness's commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Runs your own test against a local cluster while faults strike it; needs no root
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen test -- pytest tests/integration\n  \
+        coracle-jepsen test --faults kill,lost-answers --seed 7 -- go test -count=1 ./...\n\n\
+        The exit code is 0 if the command passes, 1 if it fails, and 2 without a verdict.")]
+    Test(application::Options),
     /// Simulates whole clusters in one thread, with faults determined by a seed
     #[command(after_help = "Examples:\n  \
         coracle-jepsen sim --seeds 1000\n  \
@@ -175,7 +181,7 @@ pub enum Command {
     Feed(crate::feed::Test),
     /// Real processes: the previous release can come back until `upgrade finalize`, and not after
     #[command(after_help = "Examples:\n  \
-        git worktree add ../old 315fd31       # release 0.3.0\n  \
+        git worktree add ../old 8bae0a40      # release 0.4.0\n  \
         (cd ../old && cargo build --locked -p coracle-cli --target-dir target)\n  \
         coracle-jepsen upgrade --old ../old/target/debug/coracle")]
     Upgrade(upgrade::Options),
@@ -184,7 +190,7 @@ pub enum Command {
 /// See [`Command::Check`].
 #[derive(Debug, clap::Args)]
 pub struct Check {
-    /// A history file as written by `sim --history`, or the directory of a `run`
+    /// A history file from `sim --history` or your own client, or the directory of a `run`
     #[arg(value_name = "FILE")]
     pub history: PathBuf,
     /// Draw the smallest non-linearizable part of the history into this file
@@ -220,6 +226,7 @@ pub enum Fault {
 /// Runs a command.
 pub fn run(args: Args) -> ExitCode {
     let passed = match args.command {
+        Command::Test(cmd) => application::run(&cmd),
         Command::Sim(cmd) => sim::run(&cmd),
         Command::Mutants(cmd) => mutants::run(&cmd),
         Command::Soak(cmd) => cmd.run(),

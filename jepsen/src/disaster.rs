@@ -1,7 +1,7 @@
 //! Lists the disasters of `sim --disaster`, each with its own file, and defines what they share.
 //! A run without one draws nothing for them, so they change no other trace.
 
-mod ledger;
+mod load;
 mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;

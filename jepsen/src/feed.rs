@@ -17,7 +17,7 @@ pub enum Test {
 pub fn run(test: &Test) -> Result<bool, String> {
     let checks = match test {
         Test::SlowReader(options) => slow_reader::run(options)?,
-        Test::NearCache(options) => near_cache::run(options)?,
+        Test::NearCache(options) => return near_cache::run(options),
     };
     for (holds, point) in &checks {
         println!("{}  {point}", if *holds { "PASS" } else { "FAIL" });

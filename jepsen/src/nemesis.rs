@@ -20,6 +20,7 @@ mod lagging_leader;
 mod scenarios;
 mod steps;
 mod duplicates;
+mod retries;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +36,7 @@ use tokio::time::Instant;
 use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
 pub use commits::COMMIT_FAILPOINTS;
+pub use retries::OF_RETRIED_BATCHES;
 pub use slowness::Slowness;
 pub use timing::skew_initial_clock;
 
@@ -142,6 +144,8 @@ pub struct Nemesis<'a> {
     mix: Mix,
     /// The slowness that lasts until [`Nemesis::heal_all`], if any.
     slowness: Option<Slowness>,
+    /// Whether transactions are the main load.
+    has_transactions: bool,
     /// Client hosts, which can be partitioned too. The last one only reads.
     clients: Vec<String>,
     seed: u64,
@@ -193,6 +197,7 @@ impl<'a> Nemesis<'a> {
             trace,
             mix,
             slowness,
+            has_transactions: false,
             clients,
             seed,
             injected: RefCell::default(),
@@ -203,6 +208,11 @@ impl<'a> Nemesis<'a> {
             suspended: Cell::new(false),
             unexplained: RefCell::default(),
         }
+    }
+
+    /// Says whether transactions are the main load, at which splits and merges are then aimed.
+    pub fn with_transactions(self, has_transactions: bool) -> Nemesis<'a> {
+        Nemesis { has_transactions, ..self }
     }
 
     fn injector(&'a self, aspect: &str) -> Injector<'a> {

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::shard_map::ShardMap;
-use coracle_proto::v1::PipelineRequest;
+use coracle_proto::v1::{PipelineRequest, RequestId};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::raft_status::GroupStatus;
 use coracle_raft::types::Role;
@@ -40,7 +40,7 @@ use replicas::Replicas;
 use requests::Requests;
 pub use requests::{Fate, for_any_node};
 use results::Results;
-pub use results::{RESULT_AGE_MS, StoreChanges};
+pub use results::{CommitPath, RESULT_AGE_MS, StoreChanges};
 
 /// Steps that a subscriber may lag behind. It skips older ones, which are of no use any more.
 const STEPS_QUEUED_MAX: usize = 64;
@@ -209,6 +209,12 @@ impl Observer {
         pick: impl FnOnce(usize) -> usize,
     ) -> Option<PipelineRequest> {
         self.with(|state| state.requests.pick(fate, &state.results, map, pick)).flatten()
+    }
+
+    /// Returns the paths that the attempts of a batch have taken, as they first reached any log.
+    pub fn commit_paths(&self, id: RequestId) -> Vec<CommitPath> {
+        self.with(|state| state.results.paths((id.client, id.sequence, id.birth)))
+            .unwrap_or_default()
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> Option<T> {

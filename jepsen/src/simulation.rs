@@ -252,7 +252,8 @@ impl Run {
         let seed = rng::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
         let nemesis =
-            Nemesis::new(&self.cluster, &self.monitor, trace, mix, self.slowness, clients, seed);
+            Nemesis::new(&self.cluster, &self.monitor, trace, mix, self.slowness, clients, seed)
+                .with_transactions(self.options.params.transactions.is_some());
         let sample = async {
             loop {
                 self.monitor.borrow_mut().sample(&self.cluster);

@@ -6,9 +6,10 @@
 
 pub mod calls;
 pub mod model;
+mod file;
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Write};
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -46,6 +47,7 @@ pub enum Action {
     /// Reads the key as it was at a version.
     GetAt {
         /// The version.
+        #[serde(deserialize_with = "file::version")]
         version: u64,
     },
     /// Writes a value that no other operation writes.
@@ -63,6 +65,7 @@ pub enum Action {
         /// The value.
         value: String,
         /// The version expected.
+        #[serde(deserialize_with = "file::version")]
         version: u64,
     },
     /// Deletes the key, even if it is absent.
@@ -94,7 +97,7 @@ impl Action {
     }
 }
 
-/// A response's position in its shard's log.
+/// A response's position in its shard's log; the default if the client cannot see it.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Position {
     /// The shard.
@@ -115,18 +118,21 @@ pub struct SeenValue {
     /// The value.
     pub value: String,
     /// The value's version.
+    #[serde(deserialize_with = "file::version")]
     pub version: u64,
 }
 
 /// The response to an operation.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "answer", rename_all = "snake_case")]
+// A misspelt `seen` would otherwise mean an absent key.
+#[serde(tag = "answer", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Response {
     /// A read succeeded.
     Read {
         /// The value; `None` if the key was absent.
         seen: Option<SeenValue>,
         /// The applied position that served the read.
+        #[serde(default)]
         at: Position,
         /// The maximum staleness, if reported.
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -135,8 +141,10 @@ pub enum Response {
     /// A write was applied.
     Written {
         /// The write's version.
+        #[serde(deserialize_with = "file::version")]
         version: u64,
         /// The write's entry.
+        #[serde(default)]
         at: Position,
     },
     /// A condition did not hold: nothing was written.
@@ -144,6 +152,7 @@ pub enum Response {
         /// The current value.
         seen: Option<SeenValue>,
         /// The entry in which the condition was evaluated.
+        #[serde(default)]
         at: Position,
     },
 }
@@ -152,6 +161,7 @@ pub enum Response {
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// Time since the start of the run.
+    #[serde(default)]
     pub time_us: u64,
     /// The client's number.
     pub client: u32,
@@ -258,15 +268,6 @@ impl History {
             out.write_all(b"\n")?;
         }
         Ok(())
-    }
-
-    /// Reads what [`History::write`] wrote.
-    pub fn read(input: &mut dyn BufRead) -> io::Result<History> {
-        let mut events = Vec::new();
-        for line in input.lines() {
-            events.push(serde_json::from_str(&line?)?);
-        }
-        Ok(History { events })
     }
 }
 

@@ -4,6 +4,7 @@
 pub mod rng;
 pub mod history;
 pub mod trace;
+pub mod ledger;
 pub mod checker;
 pub mod timeline;
 pub mod replay;

@@ -92,6 +92,20 @@ situations! {
     CancelledWhenFrozen = "cancelled-when-frozen",
     /// A split or merge completes while responses to clients are lost.
     AnswersLostBeforeAReshape = "answers-lost-before-a-reshape",
+    /// A batch is applied in one entry, and retried after a split has parted its entities.
+    BatchRetriedAfterSplit = "batch-retried-after-split",
+    /// A batch is applied in two phases, and retried after a merge has joined its entities.
+    BatchRetriedAfterMerge = "batch-retried-after-merge",
+    /// A batch that its client has given up arrives again after a split has parted its entities.
+    BatchCopiedAfterSplit = "batch-copied-after-split",
+    /// A batch that its client has given up arrives again after a merge has joined its entities.
+    BatchCopiedAfterMerge = "batch-copied-after-merge",
+    /// A split overtakes a batch in one entry, whose retry takes two phases.
+    SplitOvertakesBatch = "split-overtakes-batch",
+    /// A batch has sent its prepare when a merge lets its retry take one entry.
+    OneEntryAfterPrepare = "one-entry-after-prepare",
+    /// A delayed coordinator prepares a batch whose retry has taken one entry after a merge.
+    PrepareAfterOneEntry = "prepare-after-one-entry",
     /// A follower with a lagging log and clock leads briefly.
     LedForAMoment = "led-for-a-moment",
     /// A disk is rolled back to an earlier state.

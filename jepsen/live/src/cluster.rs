@@ -1,11 +1,12 @@
-//! Provides a cluster of real processes in `process`. Four tools act on its nodes from outside:
-//! `relay` slows traffic to a node, `slow_syncs` its disk, `quota` limits CPU, and `proxy` sits
-//! between nodes and clients. `operator` runs `coracle` commands against it.
+//! Provides a cluster of real processes in `process`. Five tools act on its nodes from outside:
+//! `relay` slows traffic to a node, `slow_syncs` its disk, `quota` sets limits, and `proxy` and
+//! `balancer` sit between nodes and clients. `operator` runs `coracle` commands against it.
 
 pub(crate) mod relay;
 mod node_process;
 pub mod process;
 pub mod operator;
 pub mod proxy;
+pub mod balancer;
 pub mod quota;
 pub(crate) mod slow_syncs;

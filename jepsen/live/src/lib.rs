@@ -2,9 +2,9 @@
 //! through the client, the `coracle` program and the operating system.
 
 pub mod cluster;
+mod machines;
 pub mod testbed;
+pub mod case;
 pub mod chaos;
 pub mod scenario;
-// A dependency on the benchmarks would bring in RocksDB.
-#[path = "../../../benches/src/chart.rs"]
 pub mod chart;

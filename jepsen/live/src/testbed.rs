@@ -38,9 +38,9 @@ pub(crate) mod counters;
 pub mod load;
 mod attempts;
 mod steal_time;
-mod checked_counter;
 mod checked_report;
 pub mod checked_load;
+pub mod servers;
 pub(crate) mod driver;
 
 use std::fs;
@@ -52,6 +52,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup, server_binary};
+use crate::machines::{Hardware, Machines};
 use checked_load::{CheckedLoad, LoadReport};
 
 pub use quantiles::Quantiles;
@@ -68,12 +69,14 @@ const POLL: Duration = Duration::from_millis(100);
 /// A scenario with state of its own keeps it in `Extras`, and adds the steps that need it in an
 /// `impl Testbed<Extras>`.
 pub struct Testbed<Extras = ()> {
-    /// The nodes. They come first, so that they are killed before the extras, such as disks, go.
+    /// The nodes. They come first, so that they are killed before their disks and the extras go.
     pub cluster: Cluster,
     /// The shell for commands against these nodes.
     pub operator: Operator,
     /// The scenario's own state.
     pub extras: Extras,
+    /// The nodes' namespaces, disks and clocks, if they have any.
+    pub(crate) machines: Machines,
     violations: Vec<String>,
     began: Instant,
 }
@@ -145,7 +148,30 @@ impl<Extras> Testbed<Extras> {
         operator.variables.extend(setup.variables.iter().cloned());
         let cluster = Cluster::start_with(setup).await?;
         operator.endpoints = cluster.addresses();
-        Ok(Testbed { cluster, operator, extras, violations: Vec::new(), began })
+        let machines = Machines::new(&operator);
+        Ok(Testbed { cluster, operator, extras, machines, violations: Vec::new(), began })
+    }
+
+    /// Starts a cluster like [`Testbed::start`], with one node on each of the machines.
+    pub(crate) async fn start_on(
+        machines: Machines,
+        operator: Operator,
+        mut setup: Setup,
+        extras: Extras,
+    ) -> Result<Self, String> {
+        (setup.nodes, setup.envs) = (machines.envs.len(), machines.envs.clone());
+        if machines.net().is_ok() {
+            // A node accepts plain text only on loopback by default.
+            setup.settings.push("listen.insecure=true".to_owned());
+        }
+        let testbed = Self::start(operator, setup, extras).await?;
+        Ok(Testbed { machines, ..testbed })
+    }
+
+    /// Adds a machine to a cluster that has machines, and returns the index of its node.
+    /// [`Cluster::restart`] starts that node, which then joins.
+    pub(crate) fn add_machine(&mut self, hardware: Hardware) -> Result<usize, String> {
+        Ok(self.cluster.add_with_env(self.machines.add(hardware)?))
     }
 
     /// Prints all violations, and returns whether there are none. The error that ended the `steps`
@@ -185,6 +211,11 @@ impl<Extras> Testbed<Extras> {
     /// Returns whether a violation has been recorded.
     pub fn has_violations(&self) -> bool {
         !self.violations.is_empty()
+    }
+
+    /// Removes the violations so far, and returns them.
+    pub(crate) fn take_violations(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.violations)
     }
 
     /// Prints `claim` if there are no problems, and otherwise records a violation.
@@ -260,7 +291,7 @@ pub fn binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
 }
 
 /// Returns the absolute path of an empty directory: `named`, or a new one with this prefix.
-fn create_dir(named: Option<&Path>, prefix: &str) -> Result<PathBuf, String> {
+pub fn create_dir(named: Option<&Path>, prefix: &str) -> Result<PathBuf, String> {
     let dir = match named {
         Some(dir) => dir.to_owned(),
         None => {

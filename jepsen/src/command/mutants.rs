@@ -20,6 +20,10 @@
 //! probes of `simulation::write_delays`. `interval-never-ends` needs a leader on a node that
 //! simulates overload, whose shard then takes no write.
 //!
+//! `checks-only-home-arc` needs a batch just behind a split in the log, and `recommits-after-split`
+//! a retry on the child; `nemesis::retries` sends both. `checks-only-home-locks` needs a transfer
+//! within a shard while one across shards has locked an account.
+//!
 //! A mutant of the change feed runs with its workload in every seed, and only that workload's
 //! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
 //! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the
@@ -53,6 +57,10 @@ use crate::disaster::Disaster;
 use crate::nemesis::Slowness;
 use crate::simulation::{FeedWorkload, RunParams, Scaling, TransactionWorkload};
 use crate::sweep::{Summary, Sweep, reproduction};
+
+/// The mutants of a batch in one entry. Unlike the other mutants of steps, they are simulated too.
+const OF_ONE_ENTRY: [Mutant; 3] =
+    [Mutant::ChecksOnlyHomeArc, Mutant::ChecksOnlyHomeLocks, Mutant::RecommitsAfterSplit];
 
 /// See [`Command::Mutants`](super::Command::Mutants).
 #[derive(Debug, clap::Args)]
@@ -139,7 +147,10 @@ impl RunKind {
             | Mutant::DiscardsWithoutInquiry
             | Mutant::LeavesLocks
             | Mutant::FixedReadsIgnoreLocks
-            | Mutant::FeedIgnoresLocks => {
+            | Mutant::FeedIgnoresLocks
+            | Mutant::ChecksOnlyHomeArc
+            | Mutant::ChecksOnlyHomeLocks
+            | Mutant::RecommitsAfterSplit => {
                 RunKind { transactions: Some(TransactionWorkload::Transfer), ..ordinary }
             }
             Mutant::GetsIgnoreLocks | Mutant::ValidatesNothing => {
@@ -155,7 +166,9 @@ fn selected(cmd: &Mutants) -> Vec<Mutant> {
     // `proposes-retries-again` only delays a write: clients and forwarding nodes double their
     // attempts until one outlasts a slow commit. A test of `raft` counts its surplus entries.
     let others = [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain];
-    let is_scripted = |it: &Mutant| Mutant::OF_STEPS.contains(it) || others.contains(it);
+    let is_scripted = |it: &Mutant| {
+        (Mutant::OF_STEPS.contains(it) && !OF_ONE_ENTRY.contains(it)) || others.contains(it)
+    };
     let all = Mutant::ALL.iter().copied().filter(|mutant| !is_scripted(mutant));
     if cmd.quick {
         let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;

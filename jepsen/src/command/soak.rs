@@ -7,20 +7,22 @@
 
 mod parts;
 
-use std::fmt::Write;
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
+use coracle_jepsen_live::case::{self, Needs, Outcome, Report};
+use coracle_jepsen_live::testbed::{block_on, create_dir};
+use futures_util::future::{FutureExt, join_all};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use parts::{Lane, PARTS, Part};
+use parts::{PARTS, Part};
 
 /// Time for which a part may run before it counts as hung.
 const REAL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
@@ -54,131 +56,81 @@ pub struct Soak {
     pub dir: Option<PathBuf>,
 }
 
-/// How a part ended.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Verdict {
-    Passed,
-    Failed,
-    CouldNotRun,
-    Hung,
-    Interrupted,
-}
-
-impl Verdict {
-    /// Judges an exit status. A negative control must end with a failed check.
-    fn of(status: ExitStatus, is_control: bool) -> Verdict {
-        match (status.code(), is_control) {
-            (Some(0), false) | (Some(1), true) => Verdict::Passed,
-            (Some(2), _) => Verdict::CouldNotRun,
-            _ if status.signal() == Some(Signal::INT.as_raw()) => Verdict::Interrupted,
-            _ => Verdict::Failed,
-        }
-    }
-
-    fn text(self) -> &'static str {
-        match self {
-            Verdict::Passed => "passed",
-            Verdict::Failed => "FAILED",
-            Verdict::CouldNotRun => "COULD NOT RUN",
-            Verdict::Hung => "HUNG",
-            Verdict::Interrupted => "INTERRUPTED",
-        }
-    }
-}
-
-/// One line of the table.
-struct Row {
-    part: &'static Part,
-    verdict: Verdict,
-    took: Duration,
-}
-
 impl Soak {
     pub(super) fn run(self) -> Result<bool, String> {
+        let parts = case::select(&Vec::from_iter(PARTS), &self.parts, false)?;
         if self.list {
-            self.selected().for_each(|part| println!("{:15} {}", part.name, part.command));
+            case::list(&parts);
             return Ok(true);
         }
-        let dir = self.create_dir()?;
-        println!("running {} parts; their logs are in {}", self.selected().count(), dir.display());
-        let start = Instant::now();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
-        let lane = |lane| self.lane(lane, &dir);
-        let (real, light, simulated) = runtime.block_on(async {
-            tokio::join!(lane(Lane::Real), lane(Lane::Light), lane(Lane::Virtual))
-        });
-        let rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
-        print!("\n{}", table(&rows, start.elapsed(), &dir));
-        Ok(rows.iter().all(|row| row.verdict == Verdict::Passed))
-    }
-
-    fn selected(&self) -> impl Iterator<Item = &'static Part> {
-        let is_named = |part: &&Part| self.parts.iter().any(|name| name == part.name);
-        PARTS.iter().filter(move |part| self.parts.is_empty() || is_named(part))
-    }
-
-    fn create_dir(&self) -> Result<PathBuf, String> {
-        let Some(dir) = &self.dir else {
-            let made = tempfile::Builder::new().prefix("coracle-soak-").tempdir();
-            return Ok(made.map_err(|error| format!("a temporary directory: {error}"))?.keep());
-        };
-        let entries = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir));
-        match entries.map_err(|error| format!("{}: {error}", dir.display()))?.next() {
-            None => Ok(dir.clone()),
-            Some(_) => Err(format!("{} is not empty: give --dir a new directory", dir.display())),
+        let dir = create_dir(self.dir.as_deref(), "coracle-soak-")?;
+        println!("running {} parts; their logs are in {}", parts.len(), dir.display());
+        let reports = block_on(self.run_parts(&parts, &dir))?;
+        let verdict = case::conclude(&reports);
+        let unpassed = reports.iter().filter(|report| !report.outcome.is_good());
+        let names: Vec<&str> = unpassed.map(|report| report.name.as_str()).collect();
+        if !names.is_empty() {
+            println!("logs: {}\nagain: ./x soak {}", dir.display(), names.join(" "));
         }
+        verdict
     }
 
-    /// Runs the selected parts of one lane in turn, until they are done or a signal arrives.
-    async fn lane(&self, lane: Lane, dir: &Path) -> Result<Vec<Row>, String> {
+    /// Runs the parts with equal needs in turn, until they are done or a signal arrives.
+    async fn run_parts(&self, parts: &[&'static Part], dir: &Path) -> Result<Vec<Report>, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("signals: {error}"));
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
-        let limit = if lane == Lane::Virtual { VIRTUAL_TIME_MAX } else { REAL_TIME_MAX };
+        let signalled = async move {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        };
+        let signalled = signalled.shared();
         // Once, because the path ends in " (deleted)" after a build has replaced the program.
         let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
-        let mut rows = Vec::new();
-        for part in self.selected().filter(|part| part.lane == lane) {
-            let (start, log) = (Instant::now(), dir.join(format!("{}.log", part.name)));
-            let verdict = match self.start(&program, part, dir, &log) {
-                Ok(mut child) => {
-                    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-                    let verdict = tokio::select! {
-                        status = child.wait() => status
-                            .map_or(Verdict::Failed, |status| Verdict::of(status, part.is_control)),
-                        () = tokio::time::sleep(limit) => Verdict::Hung,
-                        _ = interrupt.recv() => Verdict::Interrupted,
-                        _ = terminate.recv() => Verdict::Interrupted,
-                    };
-                    stop(child, group).await;
-                    verdict
-                }
-                Err(why) => {
-                    // The message is printed from the log below, or else here.
-                    fs::write(&log, &why).unwrap_or_else(|_| println!("{why}"));
-                    Verdict::CouldNotRun
-                }
-            };
-            let row = Row { part, verdict, took: start.elapsed() };
-            println!("{}", line(&row));
-            if verdict != Verdict::Passed {
-                print_tail(&log);
+        let needing =
+            |needs: Needs| parts.iter().copied().filter(|part| part.needs == needs).collect();
+        let queues: [Vec<&Part>; 3] =
+            [Needs::WholeMachine, Needs::Little, Needs::IdleTime].map(needing);
+        let perform = |part: &'static Part| self.perform(&program, part, dir, signalled.clone());
+        let running = queues.iter().map(|queue| case::run_each(queue, 1, perform));
+        Ok(join_all(running).await.concat())
+    }
+
+    /// Runs one part. If it does not pass, its report has the end of its log.
+    async fn perform(
+        &self,
+        program: &Path,
+        part: &Part,
+        dir: &Path,
+        signalled: impl Future<Output = ()>,
+    ) -> Report {
+        let log = dir.join(format!("{}.log", part.name));
+        let mut child = match self.start(program, part, dir, &log) {
+            Ok(child) => child,
+            Err(why) => return Report::not_tried(why),
+        };
+        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        let limit = if part.needs == Needs::IdleTime { VIRTUAL_TIME_MAX } else { REAL_TIME_MAX };
+        let outcome = tokio::select! {
+            status = child.wait() => {
+                status.map_or(Outcome::Failed, |status| judge(status, part.steps.is_control))
             }
-            rows.push(row);
-            if verdict == Verdict::Interrupted {
-                break;
-            }
-        }
-        Ok(rows)
+            () = tokio::time::sleep(limit) => Outcome::Hung,
+            () = signalled => Outcome::Interrupted,
+        };
+        stop(child, group).await;
+        let notes = if outcome.is_good() { Vec::new() } else { tail(&log) };
+        Report { outcome, notes, ..Report::default() }
     }
 
     /// Starts a part in a process group of its own, which `stop` can end as a whole.
     fn start(&self, program: &Path, part: &Part, dir: &Path, log: &Path) -> Result<Child, String> {
-        let niceness = if part.lane == Lane::Virtual { "19" } else { "0" };
+        let niceness = if part.needs == Needs::IdleTime { "19" } else { "0" };
         let mut command = Command::new("nice");
         command.args(["-n", niceness]).arg(program);
-        for word in part.command.split(' ') {
+        for word in part.steps.arguments.split(' ') {
             match word {
                 "OLD" => command.arg(self.old.as_ref().ok_or("this part needs --old FILE")?),
                 "WEED" => command.arg(&self.weed),
@@ -193,6 +145,16 @@ impl Soak {
     }
 }
 
+/// Judges an exit status. A negative control must end with a failed check.
+fn judge(status: ExitStatus, is_control: bool) -> Outcome {
+    match (status.code(), is_control) {
+        (Some(0), false) | (Some(1), true) => Outcome::Passed,
+        (Some(2), _) => Outcome::NotTried,
+        _ if status.signal() == Some(Signal::INT.as_raw()) => Outcome::Interrupted,
+        _ => Outcome::Failed,
+    }
+}
+
 /// Ends a part and its servers, which may have outlived it.
 async fn stop(mut child: Child, group: Option<Pid>) {
     let Some(group) = group else { return };
@@ -203,35 +165,11 @@ async fn stop(mut child: Child, group: Option<Pid>) {
     let _ = timeout(STOP_TIMEOUT, child.wait()).await;
 }
 
-fn print_tail(log: &Path) {
+fn tail(log: &Path) -> Vec<String> {
     let text = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let skipped = text.lines().count().saturating_sub(TAIL_LINES);
-    text.lines().skip(skipped).for_each(|line| println!("    | {line}"));
-}
-
-fn line(row: &Row) -> String {
-    format!("{:15} {:13} {:>6}", row.part.name, row.verdict.text(), minutes(row.took))
-}
-
-fn minutes(time: Duration) -> String {
-    format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
-}
-
-/// Formats the verdicts, and the command that repeats the parts that did not pass.
-fn table(rows: &[Row], took: Duration, dir: &Path) -> String {
-    let mut text = format!("{:15} {:13} {:>6}  command\n", "part", "verdict", "time");
-    for row in rows {
-        let _ = writeln!(text, "{}  {}", line(row), row.part.command);
-    }
-    let failed = rows.iter().filter(|row| row.verdict != Verdict::Passed);
-    let failed: Vec<&str> = failed.map(|row| row.part.name).collect();
-    let passed = rows.len() - failed.len();
-    let _ = writeln!(text, "{passed} of {} parts passed in {}", rows.len(), minutes(took));
-    if !failed.is_empty() {
-        let _ = writeln!(text, "logs: {}\nagain: ./x soak {}", dir.display(), failed.join(" "));
-    }
-    text
+    text.lines().skip(skipped).map(|line| format!("| {line}")).collect()
 }
 
 #[cfg(test)]
@@ -240,8 +178,8 @@ mod tests {
 
     #[test]
     fn a_negative_control_passes_only_by_a_failed_check() {
-        let of = |code: i32, is_control| Verdict::of(ExitStatus::from_raw(code << 8), is_control);
-        let (passed, failed, unrun) = (Verdict::Passed, Verdict::Failed, Verdict::CouldNotRun);
+        let of = |code: i32, is_control| judge(ExitStatus::from_raw(code << 8), is_control);
+        let (passed, failed, unrun) = (Outcome::Passed, Outcome::Failed, Outcome::NotTried);
         assert_eq!([0, 1, 2, 101].map(|code| of(code, false)), [passed, failed, unrun, failed]);
         assert_eq!([0, 1, 2, 101].map(|code| of(code, true)), [failed, passed, unrun, failed]);
     }

@@ -2,9 +2,11 @@
 //! gap, and a base with its deltas must equal the ledger at random versions. If transfers run
 //! too, their balances must sum to zero there.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName};
 use coracle_backup::data::Records;
@@ -12,6 +14,7 @@ use coracle_backup::delta::{Selection, Series};
 use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys, MemoryBuckets};
 use coracle_client::Client;
 use coracle_client::admin::{Backup, BackupSettings};
+use coracle_jepsen_check::ledger::contents::{self, Contents, Source, Stored};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_jepsen_check::workload::Workload;
@@ -20,7 +23,7 @@ use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::ledger::{self, Contents, KEYSPACE, Load, Write, Writers};
+use super::load::{self, Finished, KEYSPACE, Load, Shape};
 use super::{eventually, text};
 use crate::cluster::SimCluster;
 
@@ -32,7 +35,7 @@ const PARENT_URL: &str = "s3://simulated/backups";
 /// Interval between bases in half of the seeds. The others depend on their first base.
 const BASE_INTERVAL: Duration = Duration::from_secs(7);
 
-const LOAD: Load = Load { clients: 2, pause_ms_max: 100, keys: Some(24) };
+const LOAD: Shape = Shape { clients: 2, pause_ms_max: 100, keys: Some(24) };
 
 /// The bucket's last outage. It outlasts the minute for which a base pins its version, and the holds
 /// that the deltas' polls leave, so that only the backup's own hold keeps the changes.
@@ -45,7 +48,7 @@ const MOMENTS: usize = 20;
 pub(crate) struct ContinuousBackup {
     client: Client,
     url: String,
-    writers: Writers,
+    writers: Load,
     faults: JoinSet<()>,
     rng: SeededRng,
 }
@@ -58,9 +61,9 @@ impl ContinuousBackup {
         trace: &Trace,
     ) -> Result<ContinuousBackup, String> {
         let client = cluster.client("backups").connect_lazy().map_err(text)?;
-        ledger::set_up(&client).await?;
+        load::set_up(&client).await?;
         // They begin first, so that the base has keys.
-        let writers = Writers::start(cluster, seed, LOAD)?;
+        let writers = Load::start(cluster, seed, LOAD)?;
         sleep(Duration::from_secs(1)).await;
         let mut rng = rng::of(seed, "backup");
         let mut settings = BackupSettings::new(NAME, PARENT_URL);
@@ -84,7 +87,7 @@ impl ContinuousBackup {
         sleep(LONG_OUTAGE).await;
         heal(&cluster.buckets);
         let writes = writers.finish().await;
-        let end = writes.iter().filter_map(|write| write.version).max();
+        let end = writes.acknowledged.iter().map(|(_, version)| *version).max();
         let end = end.ok_or("the ledger has writes: none was acknowledged")?;
         await_cursor(&client, end).await?;
         let backups = client.admin().backups();
@@ -93,7 +96,7 @@ impl ContinuousBackup {
         let url = BucketUrl::parse(&url).map_err(text)?;
         let bucket = cluster.buckets.open(&url).map_err(text)?;
         check_moments(&bucket, &writes, end, &mut rng).await?;
-        trace.event(format_args!("the backup equals the ledger of {} writes", writes.len()));
+        trace.event(format_args!("the backup equals the ledger of {} writes", writes.count()));
         Ok(())
     }
 }
@@ -152,7 +155,7 @@ fn heal(buckets: &MemoryBuckets) {
 /// Checks that no keyspace has a gap, and restores `end` and random versions before it.
 async fn check_moments(
     bucket: &Arc<dyn Bucket>,
-    writes: &[Write],
+    writes: &Finished,
     end: u64,
     rng: &mut SeededRng,
 ) -> Result<(), String> {
@@ -167,7 +170,7 @@ async fn check_moments(
     if !is_whole || !timeline.gaps.is_empty() || timeline.unread.is_some() {
         return Err(format!("the backup has no gap: {timeline:?}"));
     }
-    let versions: Vec<u64> = writes.iter().filter_map(|write| write.version).collect();
+    let versions: Vec<u64> = writes.acknowledged.iter().map(|(_, version)| *version).collect();
     // The whole chain, and then the moments of writes and those just before them.
     let mut moments = vec![(first, end.max(first.version))];
     for _ in 0..MOMENTS {
@@ -178,8 +181,16 @@ async fn check_moments(
     }
     for (base, at) in moments {
         let found = restore(bucket, &series, base, KEYSPACE, at).await.map_err(unreadable)?;
-        if let Some(why) = ledger::difference(writes, &found, at) {
-            return Err(format!("the backup equals the ledger: {why}, from {}", base.folder));
+        let stored = |(key, (version, value)): (Bytes, (u64, Bytes))| {
+            (contents::text(&key), Stored { value, version, expires_at_ms: None })
+        };
+        let found: Contents = found.into_iter().map(stored).collect();
+        if let Some(why) = contents::differences(&writes.record, at, Source::Backup, &found).first()
+        {
+            return Err(format!(
+                "the backup equals the ledger: at {at}, {why}, from {}",
+                base.folder
+            ));
         }
         let accounts =
             restore(bucket, &series, base, Transfers::NAME, at).await.map_err(unreadable)?;
@@ -193,19 +204,19 @@ async fn check_moments(
     Ok(())
 }
 
-/// Returns a keyspace at the version `at`, from a base and the deltas after it. It is empty if the
-/// base lacks it.
+/// Returns each key's version and value at the version `at`, from a base and the deltas after it.
+/// The keyspace is empty if the base lacks it.
 async fn restore(
     bucket: &Arc<dyn Bucket>,
     series: &Series,
     name: &BaseName,
     keyspace: &str,
     at: u64,
-) -> Result<Contents, Error> {
+) -> Result<BTreeMap<Bytes, (u64, Bytes)>, Error> {
     let base = Base::open(bucket.clone(), &name.folder, Keys::default()).await?;
     let keyspace = base.manifest().keyspaces.iter().find(|it| it.name == keyspace);
-    let Some(id) = keyspace.map(|it| it.id) else { return Ok(Contents::new()) };
-    let mut contents = Contents::new();
+    let Some(id) = keyspace.map(|it| it.id) else { return Ok(BTreeMap::new()) };
+    let mut contents = BTreeMap::new();
     for arc in &base.manifest().arcs {
         for file in base.files(arc).await? {
             // `Base::read` may use another thread, which would make the run depend on the machine.

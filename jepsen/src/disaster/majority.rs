@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::Admin;
+use coracle_jepsen_check::ledger::Request;
+use coracle_jepsen_check::ledger::contents::{self, Owed};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_proto::shard_map::ShardMap;
@@ -16,7 +18,7 @@ use coracle_proto::v1::{self, RecoveryPhase};
 use coracle_storage_env::fs::faulty::{Loss, SeededRng};
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{self, KEYSPACE, Load, Write, Writers};
+use super::load::{self, Finished, KEYSPACE, Load, Shape};
 use super::{eventually, faults, text};
 use crate::cluster::SimCluster;
 use crate::cluster::net::Down;
@@ -31,7 +33,7 @@ const PHASES: [RecoveryPhase; 5] = [
 ];
 
 /// Dense enough that the loss leaves uncommitted entries in the survivors' logs.
-const LOAD: Load = Load { clients: 6, pause_ms_max: 40, keys: None };
+const LOAD: Shape = Shape { clients: 6, pause_ms_max: 40, keys: None };
 
 /// Age from which an acknowledged write has reached every replica of a cluster without faults.
 const REPLICATED_AFTER: Duration = Duration::from_secs(3);
@@ -56,14 +58,14 @@ pub(crate) async fn destroy_and_recover(
     let mut rng = rng::of(seed, "majority");
     let operator = cluster.client("recovery").connect_lazy().map_err(text)?;
     let admin = operator.admin();
-    ledger::set_up(&operator).await?;
+    load::set_up(&operator).await?;
     let mut machines = Machines::new();
     for at in 0..cluster.len() {
         let address = cluster.client_address(at);
         let survey = async || admin.survey_node(&address, &[]).await.map_err(text);
         machines.insert(eventually("every node can be surveyed", survey).await?.node, at);
     }
-    let writers = Writers::start(cluster, seed, LOAD)?;
+    let writers = Load::start(cluster, seed, LOAD)?;
     sleep(REPLICATED_AFTER + Duration::from_millis(500 + rng.below(1_000))).await;
     let map = cluster.node(0).and_then(|node| node.map()).ok_or("n1 has no map")?;
     let (lost, calm_until) = (draw_lost(&map, &mut rng)?, Instant::now());
@@ -87,17 +89,22 @@ pub(crate) async fn destroy_and_recover(
     operator.close().await;
 
     let keyspace = map.keyspace(KEYSPACE).ok_or("the map lacks the ledger's keyspace")?;
-    let must_remain = |write: &Write| {
-        let is_rebuilt = rebuilt.contains(&map.locate_key(keyspace, &write.key).id.0);
+    let owed = |key: &str, write: &Request| {
+        let is_rebuilt = rebuilt.contains(&map.locate_key(keyspace, key.as_bytes()).id.0);
         let is_safe = !is_rebuilt || write.ended + REPLICATED_AFTER <= calm_until;
+        let remains = (write.ack().is_some() && is_safe) || is_in(&logged, key);
+        if write.is_refused() || !remains {
+            return Owed::Nothing;
+        }
         // A deposed leader may hold an earlier attempt, whose version was never acknowledged.
-        let version = write.version.filter(|_| is_safe || !in_faults);
-        let remains = (write.version.is_some() && is_safe) || is_in(&logged, write);
-        remains.then(|| Write { version, ..write.clone() })
+        if is_safe || !in_faults { Owed::Version } else { Owed::Effect }
     };
-    let kept: Vec<Write> = writes.iter().filter_map(must_remain).collect();
+    // Each key has one write.
+    let mut kept: BTreeMap<&str, Owed> =
+        writes.record.iter().map(|(key, own)| (key.as_str(), owed(key, &own[0]))).collect();
+    kept.retain(|_, owed| *owed != Owed::Nothing);
     check(cluster, &kept, &writes).await?;
-    trace.event(format_args!("the recovery has kept {} of {} writes", kept.len(), writes.len()));
+    trace.event(format_args!("the recovery has kept {} of {} writes", kept.len(), writes.count()));
     Ok(())
 }
 
@@ -225,8 +232,9 @@ fn logged_payloads(
     Ok(payloads)
 }
 
-fn is_in(payloads: &[Bytes], write: &Write) -> bool {
-    write.value.as_ref().is_some_and(|value| payloads.iter().any(|it| contains(it, value)))
+fn is_in(payloads: &[Bytes], key: &str) -> bool {
+    let value = load::value(key);
+    payloads.iter().any(|it| contains(it, value.as_bytes()))
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -234,32 +242,26 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 /// Checks the recovered cluster. Of all `writes`, it must have those that are `kept`.
-async fn check(cluster: &SimCluster, kept: &[Write], writes: &[Write]) -> Result<(), String> {
+async fn check(
+    cluster: &SimCluster,
+    kept: &BTreeMap<&str, Owed>,
+    writes: &Finished,
+) -> Result<(), String> {
     let client = cluster.client("after the recovery").connect_lazy().map_err(text)?;
     let keyspace = client.keyspace(KEYSPACE);
-    let scan = async || ledger::scan(&keyspace).await;
+    let scan = async || contents::scan(&client, KEYSPACE).await;
     let found = eventually("all shards can be read again", scan).await?;
-    for write in kept {
-        let entry = found.get(&write.key);
-        let is_kept = entry.is_some_and(|(version, value)| {
-            write.value.as_ref() == Some(value) && write.version.is_none_or(|it| it == *version)
-        });
-        if !is_kept {
-            let Write { key, version, .. } = write;
-            let why = format!("{key:?}, acknowledged as {version:?}, is {entry:?}");
-            return Err(format!("every write in a survivor's log remains: {why}"));
-        }
-    }
-    let written: BTreeSet<&Bytes> = writes.iter().map(|write| &write.key).collect();
-    if let Some(key) = found.keys().find(|key| !written.contains(key)) {
-        return Err(format!("a refused write stays away: {key:?} exists"));
+    let owed = |key: &str, _: &Request| kept.get(key).copied().unwrap_or(Owed::Nothing);
+    if let Some(why) = contents::losses(&writes.record, owed, &found).first() {
+        let rule = "a refused write stays away, and every write in a survivor's log remains";
+        return Err(format!("{rule}: {why}"));
     }
     // Lost writes too may have given their versions to a client, for example as fencing tokens.
-    for write in writes.iter().rev().filter(|write| write.version.is_some()).take(32) {
-        let put = async || keyspace.put(write.key.clone(), "again").await.map_err(text);
+    for (key, earlier) in writes.acknowledged.iter().rev().take(32) {
+        let put = async || keyspace.put(key.clone(), "again").await.map_err(text);
         let version = eventually("all shards take writes again", put).await?.version.0;
-        if Some(version) <= write.version {
-            return Err(format!("versions rise: {version} follows {:?}", write.version));
+        if version <= *earlier {
+            return Err(format!("versions rise: {version} follows {earlier}"));
         }
     }
     client.close().await;

@@ -23,7 +23,7 @@ use super::{Fault, Injector};
 use crate::observer::{Fate, RESULT_AGE_MS, for_any_node};
 
 /// Timeout of one message of requests.
-const TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const TIMEOUT: Duration = Duration::from_millis(400);
 /// Copies and first writes of new clients per message, at most.
 const REQUESTS_MAX: u64 = 4;
 /// Plain gets per message, so that some share a shard.
@@ -35,7 +35,7 @@ const REMAINING_MS_MAX: u64 = 6_000;
 /// Earlier writes that the lagging client has not given up.
 const OPEN_WRITES: u64 = 8;
 /// Distance between its sequences: as many as make a shard delete the results that are given up.
-const SEQUENCE_STEP: u64 = 64;
+pub(super) const SEQUENCE_STEP: u64 = 64;
 
 const FATES: [(Fate, &str); 4] = [
     (Fate::Applied, "copy of an applied write"),
@@ -91,7 +91,8 @@ impl Injector<'_> {
         Some(request)
     }
 
-    fn now_ms(&self) -> u64 {
+    /// Returns the true time.
+    pub(super) fn now_ms(&self) -> u64 {
         let clock = self.cluster.clock(0);
         clock.now_ms().saturating_add_signed(-clock.error_ms())
     }

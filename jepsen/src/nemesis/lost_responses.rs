@@ -14,22 +14,13 @@ const RESHAPE_WAIT: Duration = Duration::from_secs(4);
 /// Delay of the reshape, during which writes are applied but not acknowledged.
 const RESHAPE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum wait for the reshape to complete.
-const RESHAPE_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(super) const RESHAPE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Injector<'_> {
     /// Lets writes through but drops all responses, from the split or freeze command until the keys
     /// have moved.
     pub(super) async fn drop_responses_in_reshape(&self, end: Instant) {
-        let hit_since = |since: Instant, failpoints: &[Failpoint]| {
-            let last =
-                failpoints.iter().filter_map(|point| self.cluster.failpoints.last_hit(*point));
-            last.max().is_some_and(|last| last >= since)
-        };
-        let (began, commands) = (Instant::now(), [Failpoint::Split, Failpoint::Freeze]);
-        self.cluster.failpoints.delay(&commands, RESHAPE_DELAY);
-        let has_started = self.wait(RESHAPE_WAIT, end, || hit_since(began, &commands)).await;
-        self.cluster.failpoints.delay(&[], RESHAPE_DELAY);
-        if !has_started {
+        if !self.delay_command(&[Failpoint::Split, Failpoint::Freeze], RESHAPE_DELAY, end).await {
             return;
         }
         // Earlier completions belong to an earlier command.
@@ -41,7 +32,7 @@ impl Injector<'_> {
             clients.iter().for_each(|client| self.cluster.net.block(node, client));
         }
         let done = [Failpoint::SplitDone, Failpoint::Absorbed];
-        if self.wait(RESHAPE_TIMEOUT, end, || hit_since(commanded_at, &done)).await {
+        if self.wait(RESHAPE_TIMEOUT, end, || self.is_hit_since(commanded_at, &done)).await {
             self.cluster.failpoints.coverage.record(Situation::AnswersLostBeforeAReshape);
         }
         // Reset the connections, or the held responses would only be delayed.
@@ -52,6 +43,26 @@ impl Injector<'_> {
             nodes.iter().any(|node| node == from) && clients.iter().any(|client| client == to)
         });
         self.trace.event(format_args!("responses reach clients again"));
+    }
+
+    /// Delays the next of these commands of a reshape, and waits until that delay begins. Returns
+    /// false if none comes.
+    pub(super) async fn delay_command(
+        &self,
+        commands: &[Failpoint],
+        delay: Duration,
+        end: Instant,
+    ) -> bool {
+        let began = Instant::now();
+        self.cluster.failpoints.delay(commands, delay);
+        let has_started = self.wait(RESHAPE_WAIT, end, || self.is_hit_since(began, commands)).await;
+        self.cluster.failpoints.delay(&[], delay);
+        has_started
+    }
+
+    fn is_hit_since(&self, since: Instant, failpoints: &[Failpoint]) -> bool {
+        let last = failpoints.iter().filter_map(|point| self.cluster.failpoints.last_hit(*point));
+        last.max().is_some_and(|last| last >= since)
     }
 
     /// Polls the condition every millisecond; returns false on timeout.

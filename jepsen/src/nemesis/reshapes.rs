@@ -1,19 +1,22 @@
 //! Splits and merges shards during other faults. This is work for faults to interrupt, not a fault.
+//! In a run with transactions, `retries` times half of them between the attempts of batches.
 
 use std::time::Duration;
 
 use coracle_client::Client;
 use coracle_client::admin::{BalancingChange, Control, SplitAt};
 use coracle_client::topology::{ClusterMap, Shard};
+use coracle_proto::ring::{Arc, Position};
 use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
+use super::retries::Reshape;
 use super::{Fault, Injector};
 use crate::cluster::failpoints::Trigger;
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shard count at which only merges are requested, to bound the cost of a run.
 const SHARDS_MAX: usize = 8;
@@ -48,13 +51,36 @@ impl Injector<'_> {
                 continue;
             };
             let ring = data_shards(&map);
-            if ring.len() < SHARDS_MAX && (ring.len() < 2 || self.one_in(2)) {
+            // Within a single shard, no batch would take two phases.
+            let shards_min = if self.has_transactions { 2 } else { 1 };
+            let splits = ring.len() < SHARDS_MAX && (ring.len() <= shards_min || self.one_in(2));
+            // A slow run promises progress, so nothing may hold its batches.
+            if self.has_transactions && self.slowness.is_none() && self.one_in(2) {
+                let Some((reshape, sides)) = self.draw_reshape(&ring, splits) else { continue };
+                let timed = self.reshape_between_attempts(&client, reshape, sides, end);
+                // The run may end first.
+                let _ = timeout_at(end, timed).await;
+            } else if splits {
                 self.split_one(&client, &ring).await;
             } else {
                 self.merge_two(&client, &ring).await;
             }
         }
         client.close().await;
+    }
+
+    /// Draws a split or a merge, and returns it with the arcs on both sides of its boundary.
+    fn draw_reshape(&self, ring: &[&Shard], splits: bool) -> Option<(Reshape, [Arc; 2])> {
+        let neighbours = usize::from(!splits);
+        let at = self.below((ring.len() - neighbours) as u64) as usize;
+        let (left, right) = (ring[at], ring[at + neighbours]);
+        let arc = Arc::new(left.start, right.end)?;
+        let (reshape, boundary) = match splits {
+            true if arc.length() < u128::from(u64::MAX / ARC_PARTS_MAX) => return None,
+            true => (Reshape::Split(left.id, arc.middle()?.0), arc.middle()?),
+            false => (Reshape::Merge(left.id, right.id), Position(right.start)),
+        };
+        Some((reshape, arc.split(boundary)?.into()))
     }
 
     async fn split_one(&self, client: &Client, ring: &[&Shard]) {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Action, Change, Command, Write};
+use coracle_raft::command::{Action, Change, Command, RequestId, Step, Write};
 use coracle_storage::state::{Batch, BatchOp, Engine, Key, Kind, MetaName, ResultOp, key};
 
 use super::Checked;
@@ -86,6 +86,15 @@ impl StoreChanges {
     }
 }
 
+/// A way to commit a batch over several entities.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum CommitPath {
+    /// The commit carries the operations of all entities.
+    OneEntry,
+    /// The participants prepare first.
+    TwoPhases,
+}
+
 /// A write that is in some log.
 struct Logged {
     keyspace: u32,
@@ -107,6 +116,8 @@ pub(super) struct Results {
     clients: BTreeMap<u64, Client>,
     /// The highest fixed version of each arc that has existed.
     fixed: BTreeMap<RingArc, u64>,
+    /// The distinct paths of each batch, in the order in which they reached a log.
+    paths: BTreeMap<Id, Vec<CommitPath>>,
 }
 
 impl Results {
@@ -115,6 +126,7 @@ impl Results {
         match command {
             Command::Writes(writes) => writes.iter().for_each(|write| self.log_write(write)),
             Command::Steps(steps) => {
+                steps.iter().for_each(|step| self.log_path(step));
                 let steps = steps.iter();
                 let stored =
                     steps.filter(|it| matches!(it.action, Action::Write | Action::Commit { .. }));
@@ -122,6 +134,23 @@ impl Results {
             }
             _ => {}
         }
+    }
+
+    fn log_path(&mut self, Step { write, action }: &Step) {
+        let path = match action {
+            Action::Prepare { .. } => CommitPath::TwoPhases,
+            _ if action.others().is_empty() => return,
+            _ => CommitPath::OneEntry,
+        };
+        let RequestId { client, sequence, created_ms, .. } = write.id;
+        let paths = self.paths.entry((client, sequence, created_ms)).or_default();
+        if !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
+
+    pub(super) fn paths(&self, id: Id) -> Vec<CommitPath> {
+        self.paths.get(&id).cloned().unwrap_or_default()
     }
 
     fn log_write(&mut self, write: &Write) {

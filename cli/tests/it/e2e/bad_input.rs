@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_cli_commands::demo::process::{NodeProcess, NodeSpec};
 
-use super::{Testbed, free_ports, plan, until};
+use super::{Fixture, free_ports, plan, until};
 
 /// Timeout for a server to refuse to start.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ async fn refuses(plan: NodeSpec, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_keys_and_values_are_refused_and_nothing_changes() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
     let long_key = "k".repeat(4_097);
     let (_, err) = bench.expect(&["put", &long_key, "v"], 2).await;
@@ -109,7 +109,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_is_in_use_is_refused() {
-    let mut bench = Testbed::start(1).await;
+    let mut bench = Fixture::start(1).await;
     let data_dir = bench.cluster.process(0).spec().data_dir.clone();
     // Use a symlink so that the second process gets its own log file.
     let alias = bench.home.path().join("alias");
@@ -122,7 +122,7 @@ async fn a_directory_that_is_in_use_is_refused() {
 /// A node never switches clusters. It logs the foreign cluster's id and keeps serving its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_of_another_cluster_is_rejected() {
-    let mut bench = Testbed::start(1).await;
+    let mut bench = Fixture::start(1).await;
     let other_dir = bench.home.path().join("other");
     let other = plan(1, Some(&other_dir), &[]);
     let mut other = coracle_cli_commands::demo::cluster::LocalCluster::prepare(&other).unwrap();
@@ -155,7 +155,7 @@ async fn node_of_another_cluster_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_writes_and_recovers() {
-    let mut bench = Testbed::start(1).await;
+    let mut bench = Fixture::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
     bench.expect(&["queue", "create", "mail"], 0).await;
     let queue = bench.cluster.client().queue("mail");

@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use super::{Testbed, until};
+use super::{Fixture, until};
 use crate::offline::coracle;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_step_is_printed_before_bootstrap() {
-    let mut bench = Testbed::prepare(2, &[]).await;
+    let mut bench = Fixture::prepare(2, &[]).await;
     let endpoint = bench.cluster.nodes()[0].address();
     let first = bench.cluster.process(0);
     first.start().unwrap_or_else(|failure| panic!("{failure:?}"));
@@ -50,7 +50,7 @@ async fn next_step_is_printed_before_bootstrap() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_and_ring_set_print_the_round_trip_to_set() {
     // The zones a, b and c become the regions.
-    let mut bench = Testbed::prepare(3, &[]).await;
+    let mut bench = Fixture::prepare(3, &[]).await;
     bench.cluster.spread(Duration::from_millis(100)).await.unwrap();
     for at in 0..3 {
         bench.cluster.set(at, "raft.round_trip=0ms");

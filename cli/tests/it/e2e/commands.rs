@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Testbed, until};
+use super::{Fixture, until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -12,7 +12,7 @@ fn json(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_get_delete_and_scan() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     let (stdout, _) = bench.expect(&["put", "hello", "world"], 0).await;
     assert!(stdout.starts_with("hello written, version "), "{stdout}");
     assert_eq!(bench.expect(&["get", "hello"], 0).await.0, "world");
@@ -70,7 +70,7 @@ async fn put_get_delete_and_scan() {
     bench.stop().await;
 }
 
-async fn delete_a_keyspace(bench: &Testbed) {
+async fn delete_a_keyspace(bench: &Fixture) {
     bench.expect(&["keyspace", "create", "try-1"], 0).await;
     bench.expect(&["put", "a", "1", "-k", "try-1"], 0).await;
     let (_, err) = bench.expect(&["keyspace", "delete", "try-1"], 2).await;
@@ -94,7 +94,7 @@ async fn delete_a_keyspace(bench: &Testbed) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_commands_inspect_and_change_the_cluster() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     // The followers may still be dialling each other.
     let is_tolerant = async || {
         let status = bench.run_with(&["status"], b"").await;
@@ -153,8 +153,7 @@ async fn admin_commands_inspect_and_change_the_cluster() {
     bench.expect(&["keyspace", "create", "later"], 0).await;
     bench.expect(&["init"], 8).await;
 
-    bench.cluster.kill(2);
-    bench.cluster.reap(2).await;
+    bench.kill(2).await;
     let status = bench.expect(&["status"], 4).await;
     let settled = status.0.contains("none. Another node failure");
     assert!(settled, "{status:?}");
@@ -163,7 +162,7 @@ async fn admin_commands_inspect_and_change_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_does_not_suggest_a_rerun_that_cannot_succeed() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     let dir = bench.home.path();
     let path = |name: &str| dir.join(name).display().to_string();
     let (file, state) = (path("all.ndjson"), path("all.state"));
@@ -188,7 +187,7 @@ async fn export_does_not_suggest_a_rerun_that_cannot_succeed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_and_export_round_trip() {
     // On a busy machine, three nodes lose their leaders under an import.
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     let dir = bench.home.path();
     let path = |name: &str| dir.join(name).display().to_string();
     let record = |number: u32| format!("key/{number:05}\tvalue {number}\\n\n");
@@ -258,7 +257,7 @@ async fn import_and_export_round_trip() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sheet_is_imported_as_it_was_saved() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     let path = |name: &str| bench.home.path().join(name).display().to_string();
     let (sheet, state) = (path("people.csv"), path("state"));
     let rows = "\u{feff}id;city;name\r\n1;\"Bonn; Rhein\";Ada\r\n";

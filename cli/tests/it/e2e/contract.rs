@@ -4,7 +4,7 @@
 use coracle_client::Client;
 use coracle_client::testing::conformance;
 
-use super::Testbed;
+use super::Fixture;
 
 #[allow(dead_code, reason = "the example's main is unused here")]
 #[path = "../../../../client/examples/counter.rs"]
@@ -21,7 +21,7 @@ mod session;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn real_cluster_passes_the_conformance_suite() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     conformance::run(bench.cluster.client(), |check| println!("{check}")).await;
     let other = Client::connect(&bench.endpoints()).await.expect("a healthy cluster");
     let kv = bench.cluster.client();

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Testbed, finish, run, until};
+use super::{Fixture, finish, run, until};
 use crate::offline::{doctor_command, text};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_names_the_cause_and_support_reports_what_it_can() {
-    let mut bench = Testbed::prepare(3, &[]).await;
+    let mut bench = Fixture::prepare(3, &[]).await;
     before_init(&mut bench).await;
 
     let (healthy, _) = bench.expect(&["doctor", "--wait", "50s"], 0).await;
@@ -20,8 +20,7 @@ async fn doctor_names_the_cause_and_support_reports_what_it_can() {
     bench.expect(&["put", "private-key", "private-value"], 0).await;
     ports_are_held_by_the_node(&mut bench).await;
 
-    bench.cluster.kill(2);
-    bench.cluster.reap(2).await;
+    bench.kill(2).await;
     // The other nodes may still share the good diagnosis from before the kill.
     bench.expect(&["doctor"], 4).await;
     let diagnosis = diagnosis_with(&bench, "node_down").await;
@@ -32,15 +31,14 @@ async fn doctor_names_the_cause_and_support_reports_what_it_can() {
     assert!(err.contains("not healthy after"), "{err}");
     support_lacks_only_the_dead_node(&bench).await;
 
-    bench.cluster.kill(1);
-    bench.cluster.reap(1).await;
+    bench.kill(1).await;
     let diagnosis = diagnosis_with(&bench, "quorum_lost").await;
     assert_eq!(diagnosis["nodesHeard"], 1, "{diagnosis}");
     bench.stop().await;
 }
 
 /// Starts the nodes, and initializes the cluster with the command that `doctor` prints.
-async fn before_init(bench: &mut Testbed) {
+async fn before_init(bench: &mut Fixture) {
     for index in 0..3 {
         bench.cluster.process(index).start().unwrap_or_else(|failure| panic!("{failure:?}"));
     }
@@ -59,7 +57,7 @@ async fn before_init(bench: &mut Testbed) {
 }
 
 /// Polls until `doctor` reports `problem`, as a cause or as a consequence.
-async fn diagnosis_with(bench: &Testbed, problem: &str) -> Value {
+async fn diagnosis_with(bench: &Fixture, problem: &str) -> Value {
     let mut json = String::new();
     until(problem, TIMEOUT, async || {
         let output = bench.run_with(&["doctor", "-o", "json", "--timeout", "10s"], b"").await;
@@ -70,7 +68,7 @@ async fn diagnosis_with(bench: &Testbed, problem: &str) -> Value {
     serde_json::from_str(&json).unwrap()
 }
 
-async fn ports_are_held_by_the_node(bench: &mut Testbed) {
+async fn ports_are_held_by_the_node(bench: &mut Fixture) {
     let spec = bench.cluster.process(0).spec();
     let (ports, data_dir, join) = (spec.ports, spec.data_dir.clone(), spec.join.join(","));
     let args = ["--here", "-o", "json", "--join", &join];
@@ -86,7 +84,7 @@ async fn ports_are_held_by_the_node(bench: &mut Testbed) {
     assert_eq!(counts, [3, 1, 2], "{report}");
 }
 
-async fn support_lacks_only_the_dead_node(bench: &Testbed) {
+async fn support_lacks_only_the_dead_node(bench: &Fixture) {
     let (json, _) = bench.expect(&["support", "--timeout", "10s"], 0).await;
     assert!(!json.contains("private-"), "the report contains a key or a value");
     let report: Value = serde_json::from_str(&json).unwrap();

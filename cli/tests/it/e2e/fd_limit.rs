@@ -9,7 +9,7 @@ use coracle_client::topology::ShardId;
 use coracle_server_base::net::http_get;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::{Testbed, plan, until};
+use super::{Fixture, plan, until};
 
 const SOFT: u64 = 200;
 const HARD: u64 = 1_024;
@@ -39,7 +39,7 @@ async fn node_survives_more_clients_than_descriptors() {
     plan.program = program;
     let cluster = coracle_cli_commands::demo::cluster::LocalCluster::prepare(&plan).unwrap();
     let home = tempfile::tempdir().unwrap();
-    let mut bench = Testbed { cluster, home, _alone: alone };
+    let mut bench = Fixture { cluster, home, _alone: alone };
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let ports = bench.cluster.process(0).spec().ports;
     assert_eq!(gauge(ports.http, "process_max_fds").await, HARD, "the soft limit is raised");

@@ -6,29 +6,29 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use super::{Testbed, until};
+use super::{Fixture, until};
 use crate::offline::coracle;
 
 /// Longest wait for anything, sized for a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-async fn run(bench: &Testbed, line: &str, code: i32) -> (String, String) {
+async fn run(bench: &Fixture, line: &str, code: i32) -> (String, String) {
     bench.expect(&line.split(' ').collect::<Vec<_>>(), code).await
 }
 
-async fn json(bench: &Testbed, line: &str) -> Value {
+async fn json(bench: &Fixture, line: &str) -> Value {
     let (out, _) = run(bench, &format!("{line} -o json"), 0).await;
     serde_json::from_str(&out).unwrap_or_else(|error| panic!("{line}: {error}: {out}"))
 }
 
 /// Runs a write in the keyspace `orders`, and returns its version.
-async fn write(bench: &Testbed, line: &str) -> String {
+async fn write(bench: &Fixture, line: &str) -> String {
     json(bench, &format!("{line} -k orders")).await["version"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_subscriptions_and_queues() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     run(&bench, "keyspace create orders --entity delimiter:/ --history 1h", 0).await;
     live_watch(&bench).await;
     let version = write(&bench, "put 7/state open").await;
@@ -42,7 +42,7 @@ async fn watches_subscriptions_and_queues() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_change_log_is_a_setting_of_the_keyspace() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     let created = json(&bench, "keyspace create orders --change-log off").await;
     assert_eq!(created["changeLog"], "off");
     assert!(run(&bench, "keyspace ls", 0).await.0.contains(" off"));
@@ -70,7 +70,7 @@ async fn the_change_log_is_a_setting_of_the_keyspace() {
     bench.stop().await;
 }
 
-async fn live_watch(bench: &Testbed) {
+async fn live_watch(bench: &Fixture) {
     write(bench, "put 5/a old").await;
     let line = "watch -k orders --prefix 5/ --with-snapshot --limit 2 -o jsonl --endpoints";
     let mut command = coracle(bench.home.path(), &line.split(' ').collect::<Vec<_>>());
@@ -97,7 +97,7 @@ async fn live_watch(bench: &Testbed) {
     assert!(child.wait().await.unwrap().success());
 }
 
-async fn resumed_watch(bench: &Testbed, after: &str) {
+async fn resumed_watch(bench: &Fixture, after: &str) {
     write(bench, "put 8/state open").await;
     write(bench, "put 7/state paid").await;
     let deleted = write(bench, "delete 7/state").await;
@@ -123,7 +123,7 @@ async fn resumed_watch(bench: &Testbed, after: &str) {
     assert!(run(bench, "watch -k nowhere", 1).await.1.contains("keyspace ls"));
 }
 
-async fn limited_watches_see_each_change_once(bench: &Testbed, after: &str) {
+async fn limited_watches_see_each_change_once(bench: &Fixture, after: &str) {
     for line in ["put 9/a 1", "put 9/b 2", "put 9/c 3 --ttl 1h"] {
         write(bench, line).await;
     }
@@ -138,7 +138,7 @@ async fn limited_watches_see_each_change_once(bench: &Testbed, after: &str) {
     }
 }
 
-async fn a_quiet_watch_ends_with_its_pipe(bench: &Testbed) {
+async fn a_quiet_watch_ends_with_its_pipe(bench: &Fixture) {
     let line = "watch -k orders --prefix 9/a --with-snapshot --endpoints";
     let mut command = coracle(bench.home.path(), &line.split(' ').collect::<Vec<_>>());
     command.arg(bench.endpoints()).stdout(Stdio::piped());
@@ -149,7 +149,7 @@ async fn a_quiet_watch_ends_with_its_pipe(bench: &Testbed) {
     assert!(tokio::time::timeout(DEADLINE, child.wait()).await.unwrap().unwrap().success());
 }
 
-async fn subscriptions(bench: &Testbed, version: &str) {
+async fn subscriptions(bench: &Fixture, version: &str) {
     assert_eq!(run(bench, "subscription ls --no-headers", 0).await.0, "");
     let (_, err) = run(bench, "queue dead thumbnails", 1).await;
     assert!(err.contains("coracle queue create") && !err.contains("keyspace create"), "{err}");
@@ -203,7 +203,7 @@ async fn subscriptions(bench: &Testbed, version: &str) {
     assert_eq!(run(bench, "subscription ls --no-headers", 0).await.0, "");
 }
 
-async fn queues(bench: &Testbed) {
+async fn queues(bench: &Fixture) {
     run(bench, "queue create thumbnails", 0).await;
     let queue = bench.cluster.client().queue("thumbnails");
     for body in ["a.jpg", "b.jpg", "c.jpg"] {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use coracle_cli_commands::demo::process::{NodeProcess, NodeSpec};
 
-use super::{Testbed, free_ports, run, until};
+use super::{Fixture, free_ports, run, until};
 use crate::offline::text;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Testbed {
+impl Fixture {
     /// Prepares a new node that joins through one existing node.
     pub(super) fn joining_node(&mut self, data_dir: &Path) -> NodeProcess {
         let seed = usize::from(self.cluster.nodes().len() > 1);
@@ -28,7 +28,7 @@ impl Testbed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_seeds_can_be_added() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
     let plan = bench.joining_node(&dir.path().join("n4")).spec().clone();
     let address = plan.ports.peer.to_string();
@@ -65,7 +65,7 @@ async fn node_without_seeds_can_be_added() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_address_in_join_causes_a_warning() {
-    let mut bench = Testbed::start(2).await;
+    let mut bench = Fixture::start(2).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
     let plan = bench.joining_node(&dir.path().join("n3")).spec().clone();
     let ports = bench.cluster.process(1).spec().ports;
@@ -79,7 +79,7 @@ async fn client_address_in_join_causes_a_warning() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_joins_a_running_cluster() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     bench.expect(&["put", "early", "1"], 0).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = bench.joining_node(&dir.path().join("n4"));

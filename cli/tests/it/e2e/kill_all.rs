@@ -9,7 +9,7 @@ use coracle_cli_commands::demo::load::{Load, verify};
 use coracle_client::Client;
 use rand::RngExt;
 
-use super::{MANY_SHARDS, Testbed, until};
+use super::{Fixture, MANY_SHARDS, until};
 
 const NODES: usize = 3;
 const CLIENTS: usize = 64;
@@ -23,7 +23,7 @@ fn rounds() -> u32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_killing_all_nodes() {
-    let mut bench = Testbed::start_with_shards(NODES, MANY_SHARDS).await;
+    let mut bench = Fixture::start_with_shards(NODES, MANY_SHARDS).await;
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
     let ledger = Arc::new(Ledger::new("kill"));
     let clients: Vec<Client> = (0..CLIENTS)

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Testbed, finish};
+use super::{Fixture, finish};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -11,7 +11,7 @@ fn json(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_and_several_keys() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     assert_eq!(bench.expect(&["increment", "visits"], 0).await.0, "1\n");
     assert_eq!(bench.expect(&["increment", "visits", "41"], 0).await.0, "42\n");
     let counter = json(&bench.expect(&["incr", "visits", "-50", "-o", "json"], 0).await.0);
@@ -65,7 +65,7 @@ async fn counters_and_several_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_shows_its_shard() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     let create = ["keyspace", "create", "orders", "--entity", "delimiter:/"];
     assert!(bench.expect(&create, 0).await.0.contains("created"));
     let (again, _) = bench.expect(&create, 0).await;
@@ -93,7 +93,7 @@ async fn a_key_shows_its_shard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_is_atomic() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
     let batch = ["batch", "-k", "orders"];
     let expect = async |more: &[&str], code| bench.expect(&[&batch[..], more].concat(), code).await;
@@ -128,7 +128,7 @@ async fn batch_is_atomic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_key_and_value_survive_a_shell_script() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     std::fs::write(bench.home.path().join("notes"), "a private file").unwrap();
     // In the order and the encoding of a scan.
     let rows = " a \t b \n-\t@notes\n--\t-\n--help\t--\n-k\t--ttl\n@notes\t\n\\xff\t\\x00\\n\\\\\n";

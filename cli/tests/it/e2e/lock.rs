@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use super::Testbed;
+use super::Fixture;
 use crate::offline::{coracle, text};
 
 /// Time for any one step, on a slow machine.
@@ -25,7 +25,7 @@ const WORKER: &str = "trap ': >$1.told' TERM; echo $$ >$1
     while [ -e worker ] && [ ! -e go ]; do sleep 0.05; done";
 
 /// Prepares a script under the lock `job`, in a directory that has the script `worker`.
-fn locked(bench: &Testbed, flags: &[&str], script: &str) -> Command {
+fn locked(bench: &Fixture, flags: &[&str], script: &str) -> Command {
     let worker = bench.home.path().join("worker");
     if !worker.exists() {
         std::fs::write(worker, WORKER).unwrap();
@@ -40,7 +40,7 @@ fn locked(bench: &Testbed, flags: &[&str], script: &str) -> Command {
     command
 }
 
-fn start(bench: &Testbed, flags: &[&str], script: &str) -> Child {
+fn start(bench: &Fixture, flags: &[&str], script: &str) -> Child {
     locked(bench, flags, script).spawn().unwrap()
 }
 
@@ -61,13 +61,13 @@ async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
 }
 
 /// Waits for the process id in a file of the script's directory.
-async fn pid_in(bench: &Testbed, file: &str) -> Pid {
+async fn pid_in(bench: &Fixture, file: &str) -> Pid {
     let path = bench.home.path().join(file);
     let read = || std::fs::read_to_string(&path).ok()?.strip_suffix('\n')?.parse::<i32>().ok();
     Pid::from_raw(until(file, read).await).unwrap()
 }
 
-async fn until_exists(bench: &Testbed, file: &str) {
+async fn until_exists(bench: &Fixture, file: &str) {
     until(file, || bench.home.path().join(file).exists().then_some(())).await;
 }
 
@@ -84,7 +84,7 @@ async fn until_said(child: &mut Child, wanted: &str) {
 }
 
 /// Waits until the lock's key is written again.
-async fn until_renewed(bench: &Testbed) {
+async fn until_renewed(bench: &Fixture) {
     let version = async || {
         let (found, _) = bench.expect(&["get", "job", "-o", "json"], 0).await;
         serde_json::from_str::<serde_json::Value>(&found).unwrap()["version"].clone()
@@ -115,7 +115,7 @@ async fn expect_exit(child: Child, code: i32) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_runs_only_while_it_holds_the_lock() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     // This script stops, as one that prompts from the background does.
     let script = "trap 'exit 42' TERM; echo $CORACLE_LOCK_TOKEN; kill -STOP $$; sleep 1";
     let mut first = start(&bench, &[], script);
@@ -141,7 +141,7 @@ async fn a_command_runs_only_while_it_holds_the_lock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_is_kept_until_the_last_process_of_the_command_has_ended() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     let go = bench.home.path().join("go");
     // `timeout` moves its command to another process group.
     let script = "setsid sh worker daemon & timeout 600 sh worker step; true";
@@ -172,7 +172,7 @@ async fn the_lock_is_kept_until_the_last_process_of_the_command_has_ended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_process_outlives_a_lost_lock_or_a_killed_holder() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     for has_terminal in [false, true] {
         for mishap in ["loss", "holder", "group"] {
             let name = format!("{mishap}-{has_terminal}");
@@ -217,7 +217,7 @@ async fn no_process_outlives_a_lost_lock_or_a_killed_holder() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_names_a_key_that_never_expires_and_a_guard_outlasts_renewals() {
-    let bench = Testbed::start(1).await;
+    let bench = Fixture::start(1).await;
     bench.expect(&["put", "job", "host-1"], 0).await;
     let err = expect_exit(start(&bench, &["--wait", "0s"], "true"), 8).await;
     assert!(err.contains("never expires") && err.contains("coracle delete"), "{err}");
@@ -251,7 +251,7 @@ async fn a_waiter_names_a_key_that_never_expires_and_a_guard_outlasts_renewals()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_reads_one_state_through_expiry_and_a_split() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     bench.expect(&["keyspace", "create", "shop", "--entity", "delimiter:/"], 0).await;
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();

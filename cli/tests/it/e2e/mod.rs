@@ -1,4 +1,4 @@
-//! Provides the testbed for end-to-end tests, which use real server processes, sockets, disks, time
+//! Provides the fixture of end-to-end tests, which use real server processes, sockets, disks, time
 //! and SIGKILL.
 
 mod backup;
@@ -7,7 +7,6 @@ mod commands;
 mod contract;
 mod demo;
 mod doctor;
-mod faults;
 mod feed_commands;
 mod bootstrap;
 mod kv_commands;
@@ -20,12 +19,11 @@ mod moves;
 mod python;
 mod ranges;
 mod read_replicas;
-mod replicas;
 mod restarts;
 mod reshape;
 mod scale;
+mod scenarios;
 mod security;
-mod session;
 mod stop;
 pub(crate) mod tools;
 mod top;
@@ -59,34 +57,34 @@ const MANY_SHARDS: u32 = 16;
 static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A test's cluster, with the lock that excludes other tests.
-struct Testbed {
+struct Fixture {
     cluster: LocalCluster,
     home: tempfile::TempDir,
     _alone: MutexGuard<'static, ()>,
 }
 
-impl Testbed {
+impl Fixture {
     /// Starts and bootstraps a cluster.
-    async fn start(nodes: usize) -> Testbed {
-        Testbed::start_with_shards(nodes, FEW_SHARDS).await
+    async fn start(nodes: usize) -> Fixture {
+        Fixture::start_with_shards(nodes, FEW_SHARDS).await
     }
 
-    async fn start_with_shards(nodes: usize, shards: u32) -> Testbed {
-        let mut bench = Testbed::prepare_with_shards(nodes, shards, &[]).await;
+    async fn start_with_shards(nodes: usize, shards: u32) -> Fixture {
+        let mut bench = Fixture::prepare_with_shards(nodes, shards, &[]).await;
         bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
         bench
     }
 
     /// Prepares a cluster without starting it.
-    async fn prepare(nodes: usize, settings: &[&str]) -> Testbed {
-        Testbed::prepare_with_shards(nodes, FEW_SHARDS, settings).await
+    async fn prepare(nodes: usize, settings: &[&str]) -> Fixture {
+        Fixture::prepare_with_shards(nodes, FEW_SHARDS, settings).await
     }
 
-    async fn prepare_with_shards(nodes: usize, shards: u32, settings: &[&str]) -> Testbed {
+    async fn prepare_with_shards(nodes: usize, shards: u32, settings: &[&str]) -> Fixture {
         let alone = CLUSTER_LOCK.lock().await;
         let cluster = LocalCluster::prepare(&ClusterSpec { shards, ..plan(nodes, None, settings) });
         let cluster = cluster.unwrap_or_else(|failure| panic!("{failure:?}"));
-        Testbed { cluster, home: tempfile::tempdir().unwrap(), _alone: alone }
+        Fixture { cluster, home: tempfile::tempdir().unwrap(), _alone: alone }
     }
 
     fn endpoints(&self) -> String {
@@ -130,20 +128,67 @@ impl Testbed {
         }
     }
 
+    /// Creates a client that knows nothing but the nodes' addresses.
+    fn new_client(&self) -> Client {
+        let seeds = self.cluster.nodes().iter().map(Node::address);
+        Client::builder().seeds(seeds).connect_lazy().unwrap()
+    }
+
+    /// Sends SIGKILL to a node, and waits for its exit.
+    async fn kill(&mut self, at: usize) {
+        self.cluster.kill(at);
+        self.cluster.reap(at).await;
+    }
+
+    /// Kills the controller's node, and starts it again.
+    async fn restart_controller(&mut self) {
+        let controller = self.meta_leader().await;
+        self.kill(controller).await;
+        self.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    }
+
+    /// Counts a node's replica directories.
+    fn directories_of(&mut self, at: usize) -> usize {
+        let dir = self.cluster.process(at).spec().data_dir.join("shards");
+        std::fs::read_dir(dir).expect("the directory exists").count()
+    }
+
+    /// Counts the replica directories of all nodes.
+    fn directories(&mut self) -> usize {
+        (0..self.cluster.nodes().len()).map(|at| self.directories_of(at)).sum()
+    }
+
     async fn stop(self) {
         self.cluster.stop().await;
     }
 }
 
-/// Stops the load and asserts that no acknowledged write was lost.
-async fn assert_no_loss(load: Load, client: &Client, ledger: &Arc<Ledger>) {
-    let window = load.take_stats();
-    load.finish().await;
-    println!("{} answered, {} failed: {:?}", window.ok, window.failed, window.last_failure);
-    assert_eq!(window.lost, 0);
-    let verified = verify(client, "default", ledger).await;
-    let verified = verified.unwrap_or_else(|failure| panic!("{failure:?}"));
-    assert_eq!(verified.lost, Vec::<String>::new());
+/// The demo's load, with its client and its ledger.
+struct Writers {
+    load: Load,
+    client: Client,
+    ledger: Arc<Ledger>,
+}
+
+impl Writers {
+    /// Starts `count` writers, which together make `rate` requests a second.
+    fn start(client: &Client, count: usize, rate: u32) -> Writers {
+        let ledger = Arc::new(Ledger::new("load"));
+        let load = Load::start(vec![client.keyspace("default"); count], ledger.clone(), rate);
+        Writers { load, client: client.clone(), ledger }
+    }
+
+    /// Stops the load, asserts that no acknowledged write was lost, and closes the client.
+    async fn assert_no_loss(self) {
+        let window = self.load.take_stats();
+        self.load.finish().await;
+        println!("{} answered, {} failed: {:?}", window.ok, window.failed, window.last_failure);
+        assert_eq!(window.lost, 0);
+        let verified = verify(&self.client, "default", &self.ledger).await;
+        let verified = verified.unwrap_or_else(|failure| panic!("{failure:?}"));
+        assert_eq!(verified.lost, Vec::<String>::new());
+        self.client.close().await;
+    }
 }
 
 /// Returns free ports for one node.

@@ -3,16 +3,13 @@
 //! acknowledged write is lost, and removed replicas leave no files.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_cli_commands::demo::ledger::Ledger;
-use coracle_cli_commands::demo::load::Load;
 use coracle_client::Client;
 use coracle_client::admin::Plan;
 use coracle_client::topology::{NodeId, Shard};
 
-use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
+use super::{Fixture, MANY_SHARDS, Writers, until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const SHARDS: usize = MANY_SHARDS as usize;
@@ -31,36 +28,22 @@ async fn holds(client: &Client, node: u64) -> usize {
     voters(client).await.iter().filter(|voters| voters.contains(&node)).count()
 }
 
-impl Testbed {
-    fn directories_of(&mut self, at: usize) -> usize {
-        let dir = self.cluster.process(at).spec().data_dir.join("shards");
-        std::fs::read_dir(dir).expect("the directory exists").count()
-    }
-
+impl Fixture {
     /// Asserts that a new plan moves no replica, and is not kept from moving one.
     async fn assert_balanced(&self) {
         let (text, _) = self.expect(&["rebalance", "plan", "-o", "json"], 0).await;
         let plan: Plan = serde_json::from_str(&text).expect("a plan");
         assert!(plan.moves.is_empty() && plan.stalled.is_empty(), "{text}");
     }
-
-    async fn restart_controller(&mut self) {
-        let controller = self.meta_leader().await;
-        self.cluster.kill(controller);
-        self.cluster.reap(controller).await;
-        self.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voters_move_and_nodes_leave_without_a_loss() {
     // Zones a, b, c, a, b.
-    let mut bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
+    let mut bench = Fixture::start_with_shards(5, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
-    let ledger = Arc::new(Ledger::new("moves"));
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
-    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 200);
+    let client = bench.new_client();
+    let load = Writers::start(&client, 1, 200);
 
     let before = voters(&client).await;
     assert!(before.len() == SHARDS + 1 && before.iter().all(|voters| voters.len() == 3));
@@ -97,8 +80,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     bench.assert_balanced().await;
 
     // Kill n4. Its replicas are rebuilt elsewhere automatically.
-    bench.cluster.kill(3);
-    bench.cluster.reap(3).await;
+    bench.kill(3).await;
     bench.expect(&["rebalance", "set", "--down-after", "10s"], 0).await;
     until("all replicas of n4 are replaced", TIMEOUT, async || {
         let voters = voters(&client).await;
@@ -110,19 +92,16 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     until("n4 deleted its replicas", TIMEOUT, async || bench.directories_of(3) == 0).await;
     assert!(client.admin().map().await.expect("known").node(NodeId(4)).is_some());
 
-    assert_no_loss(load, &client, &ledger).await;
-    client.close().await;
+    load.assert_no_loss().await;
     bench.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_voters_changes_under_load() {
-    let bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
+    let bench = Fixture::start_with_shards(5, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
-    let ledger = Arc::new(Ledger::new("voters"));
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
-    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 50);
+    let client = bench.new_client();
+    let load = Writers::start(&client, 1, 50);
     let (plan, _) = bench.expect(&["scale", "voters", "5", "--dry-run"], 0).await;
     assert!(plan.contains("from 3 to 5 voters per shard: 34 replicas to copy"), "{plan}");
     for count in [1_usize, 5] {
@@ -132,19 +111,17 @@ async fn the_number_of_voters_changes_under_load() {
         })
         .await;
     }
-    assert_no_loss(load, &client, &ledger).await;
-    client.close().await;
+    load.assert_no_loss().await;
     bench.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_is_replaced() {
-    let mut bench = Testbed::prepare(1, &[]).await;
+    let mut bench = Fixture::prepare(1, &[]).await;
     bench.cluster.process(0).start().unwrap_or_else(|failure| panic!("{failure:?}"));
     bench.expect(&["init", "--nodes", "1", "--shards", "2", "--timeout", "50s"], 0).await;
     bench.expect(&["put", "a", "kept"], 0).await;
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
+    let client = bench.new_client();
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = bench.joining_node(&dir.path().join("n2"));
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
@@ -165,11 +142,9 @@ async fn a_single_node_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_gets_replicas_automatically() {
-    let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
-    let ledger = Arc::new(Ledger::new("fills"));
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
-    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 100);
+    let mut bench = Fixture::start_with_shards(3, MANY_SHARDS).await;
+    let client = bench.new_client();
+    let load = Writers::start(&client, 1, 100);
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = bench.joining_node(&dir.path().join("n4"));
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
@@ -187,8 +162,7 @@ async fn new_node_gets_replicas_automatically() {
     // Halving the weight moves some replicas away.
     bench.expect(&["node", "weight", "n4", "0.5"], 0).await;
     until("n4 has fewer replicas", TIMEOUT, async || holds(&client, 4).await < 8).await;
-    assert_no_loss(load, &client, &ledger).await;
-    client.close().await;
+    load.assert_no_loss().await;
     let ended = node.stop(TIMEOUT).await;
     assert!(ended.is_some(), "{}", node.log_tail());
     bench.stop().await;

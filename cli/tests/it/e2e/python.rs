@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::Testbed;
+use super::Fixture;
 use super::tools::{installed, run, succeeded};
 
 /// Timeout of the example, which takes two seconds on an idle machine.
@@ -17,7 +17,7 @@ const KEYS: usize = 200;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_generated_client_uses_any_node_for_any_key() {
     let python = python();
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     let out = example(&python, &bench).await;
     let printed =
         |line: &str| assert!(out.lines().any(|printed| printed.starts_with(line)), "{line}: {out}");
@@ -34,8 +34,7 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     get_through_a_list(&python, &bench).await;
 
     // The example retries on other nodes with the same request ids.
-    bench.cluster.kill(1);
-    bench.cluster.reap(1).await;
+    bench.kill(1).await;
     example(&python, &bench).await;
     get_through_a_list(&python, &bench).await;
     assert_eq!(bench.expect(&scan, 0).await.0.lines().count(), 2 * KEYS);
@@ -50,7 +49,7 @@ fn the_example_client_retries_safely() {
 }
 
 /// Runs the example against all nodes and returns its output.
-async fn example(python: &Path, bench: &Testbed) -> String {
+async fn example(python: &Path, bench: &Fixture) -> String {
     let mut command = tokio::process::Command::from(clean(python));
     command.arg(example_dir().join("example.py")).kill_on_drop(true);
     command.args(bench.endpoints().split(','));
@@ -60,7 +59,7 @@ async fn example(python: &Path, bench: &Testbed) -> String {
 }
 
 /// Reads a key through the manual's channel for several nodes.
-async fn get_through_a_list(python: &Path, bench: &Testbed) {
+async fn get_through_a_list(python: &Path, bench: &Fixture) {
     let page = std::fs::read_to_string(example_dir().join("../grpc.md")).unwrap();
     let channel = page.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let listed = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";

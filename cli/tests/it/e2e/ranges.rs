@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::Testbed;
+use super::Fixture;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -11,7 +11,7 @@ fn json(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_range_counts_deletes_and_resumes() {
-    let bench = Testbed::start(3).await;
+    let bench = Fixture::start(3).await;
     bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
     let table: String = (0..300).map(|n| format!("{}/{n:03}\tx\n", n % 3)).collect();
     let path = bench.home.path().join("in.tsv").display().to_string();

@@ -1,21 +1,18 @@
 //! Tests read replicas in real processes: they are added and removed while the controller is
 //! killed, serve session reads, and leave no files after removal.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_cli_commands::demo::ledger::Ledger;
-use coracle_cli_commands::demo::load::Load;
 use coracle_client::{Client, Consistency};
 use serde_json::Value;
 
-use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
+use super::{Fixture, MANY_SHARDS, Writers, until};
 use crate::offline::text;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARDS: usize = MANY_SHARDS as usize;
 
-impl Testbed {
+impl Fixture {
     async fn replicas(&self) -> Vec<Value> {
         let (out, _) = self.expect(&["replica", "ls", "-o", "json"], 0).await;
         let list: Value = serde_json::from_str(&out).expect("one document");
@@ -34,27 +31,16 @@ impl Testbed {
         };
         learners.map(place).collect()
     }
-
-    fn directories(&mut self) -> usize {
-        let mut count = 0;
-        for at in 0..self.cluster.nodes().len() {
-            let dir = self.cluster.process(at).spec().data_dir.join("shards");
-            count += std::fs::read_dir(dir).expect("the directory exists").count();
-        }
-        count
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_replica_changes_survive_a_controller_kill() {
     // Zones are a, b, c, a, b. In zone a, each shard has a voter on n1 or n4, leaving the other
     // free.
-    let mut bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
+    let mut bench = Fixture::start_with_shards(5, MANY_SHARDS).await;
     let before = bench.directories();
-    let ledger = Arc::new(Ledger::new("replicas"));
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
-    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 200);
+    let client = bench.new_client();
+    let load = Writers::start(&client, 1, 200);
 
     let set = ["replica", "set", "--learners", "1", "--zone", "a"];
     let (planned, _) = bench.expect(&[&set[..], &["--dry-run"]].concat(), 0).await;
@@ -70,10 +56,7 @@ async fn read_replica_changes_survive_a_controller_kill() {
 
     bench.expect(&set, 0).await;
     until("a learner exists", TIMEOUT, async || !bench.learners().await.is_empty()).await;
-    let controller = bench.meta_leader().await;
-    bench.cluster.kill(controller);
-    bench.cluster.reap(controller).await;
-    bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.restart_controller().await;
     bench.expect(&[&set[..], &["--wait", "--timeout", "50s"]].concat(), 0).await;
     let learners = bench.learners().await;
     assert_eq!(learners.len(), SHARDS, "{learners:?}");
@@ -106,21 +89,17 @@ async fn read_replica_changes_survive_a_controller_kill() {
 
     let none = ["replica", "set", "--learners", "0", "--zone", "a"];
     bench.expect(&none, 0).await;
-    let controller = bench.meta_leader().await;
-    bench.cluster.kill(controller);
-    bench.cluster.reap(controller).await;
-    bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.restart_controller().await;
     bench.expect(&[&none[..], &["--wait", "--timeout", "50s"]].concat(), 0).await;
     assert_eq!(bench.learners().await, []);
     until("their files are deleted", TIMEOUT, async || bench.directories() == before).await;
 
-    assert_no_loss(load, &client, &ledger).await;
-    client.close().await;
+    load.assert_no_loss().await;
     bench.stop().await;
 }
 
 /// Checks the output of `replica set`, given one read replica configured in zone c.
-async fn settings_are_shown(bench: &Testbed) {
+async fn settings_are_shown(bench: &Fixture) {
     let (shown, _) = bench.expect(&["replica", "set"], 0).await;
     assert!(shown.lines().any(|line| line.split_whitespace().eq(["c", "1"])), "{shown}");
     let (kept, _) = bench.expect(&["replica", "set", "--learners", "0"], 0).await;
@@ -142,15 +121,14 @@ fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_read_replica_is_replaced() {
-    let mut bench = Testbed::start_with_shards(4, MANY_SHARDS).await;
+    let mut bench = Fixture::start_with_shards(4, MANY_SHARDS).await;
     // Each shard has three voters. n4, in zone a, gets learners for the shards with a voter on n1.
     let set = ["replica", "set", "--learners", "1", "--zone", "a", "--wait", "--timeout", "50s"];
     bench.expect(&set, 0).await;
     let replicas = bench.replicas().await;
     let (at, node) = (3, 4);
     let (shard, damaged) = learner_on(&replicas, node).expect("n4 has a learner");
-    bench.cluster.kill(at);
-    bench.cluster.reap(at).await;
+    bench.kill(at).await;
     let shards = bench.cluster.process(at).spec().data_dir.join("shards");
     let store = shards.join(format!("{damaged:016x}"));
     std::fs::remove_dir_all(&store).expect("the directory exists");

@@ -3,16 +3,17 @@
 //! removed replicas leave no files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::process::Stdio;
 use std::time::Duration;
 
-use coracle_cli_commands::demo::ledger::Ledger;
-use coracle_cli_commands::demo::load::Load;
 use coracle_client::admin::{OperationKind, OperationState};
 use coracle_client::{Client, ShardId};
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
 
-use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
+use super::{Fixture, MANY_SHARDS, Writers, until};
+use crate::offline::{coracle, text};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 400;
@@ -47,29 +48,51 @@ async fn median_key(client: &Client) -> (ShardId, u64, String) {
     (shard, position, key)
 }
 
-/// Counts the replica directories on all nodes and the replicas in the shard map.
-async fn leftovers(bench: &mut Testbed, client: &Client) -> (usize, usize) {
+/// Imports all keys again and again, from before a command until after it. The last values win.
+async fn import_during(bench: &Fixture, client: &Client, command: &[&str]) {
+    let endpoints = bench.endpoints();
+    let args = ["import", "-", "--format", "tsv", "--endpoints", &endpoints];
+    let mut import = Command::from(coracle(bench.home.path(), &args));
+    import.stdin(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut import = import.spawn().unwrap();
+    let mut input = import.stdin.take().unwrap();
+    let lines = |value: &str| -> String {
+        (0..KEYS).map(|number| format!("fixed/{number}\t{value}\n")).collect()
+    };
+    input.write_all(lines("first").as_bytes()).await.unwrap();
+    until("the import writes", TIMEOUT, async || {
+        client.get("fixed/0").await.is_ok_and(|entry| entry.is_some_and(|it| it.value == "first"))
+    })
+    .await;
+    let mut running = Box::pin(bench.expect(command, 0));
+    while running.as_mut().now_or_never().is_none() {
+        input.write_all(lines("earlier").as_bytes()).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    input.write_all(lines("last").as_bytes()).await.unwrap();
+    drop(input);
+    let output = import.wait_with_output().await.unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let found: Vec<_> = client.scan(..).prefix("fixed/").stream().collect().await;
+    let values: Vec<_> = found.into_iter().map(|entry| entry.unwrap().value).collect();
+    assert_eq!(values, ["last"; KEYS]);
+}
+
+/// Returns whether the nodes have as many replica directories as the shard map has replicas.
+async fn has_no_leftovers(bench: &mut Fixture, client: &Client) -> bool {
     let map = client.admin().map().await.expect("the shard map");
-    let wanted = map.shards.iter().map(|shard| shard.replicas.len()).sum();
-    let nodes = bench.cluster.nodes().len();
-    let dirs = (0..nodes).map(|at| {
-        let dir = bench.cluster.process(at).spec().data_dir.join("shards");
-        std::fs::read_dir(dir).expect("the directory exists").count()
-    });
-    (dirs.sum(), wanted)
+    bench.directories() == map.shards.iter().map(|shard| shard.replicas.len()).sum::<usize>()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_and_merges_survive_a_controller_kill() {
-    let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
+    let mut bench = Fixture::start_with_shards(3, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
-    let ledger = Arc::new(Ledger::new("splits"));
-    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
-    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
+    let client = bench.new_client();
     for number in 0..KEYS {
         client.put(format!("fixed/{number}"), "x").await.expect("a put");
     }
-    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 200);
+    let load = Writers::start(&client, 1, 200);
     let before = shards(&client).await;
 
     // A dry run reports the split point and changes nothing.
@@ -89,7 +112,8 @@ async fn splits_and_merges_survive_a_controller_kill() {
     bench.expect(&["shard", "split", "1", "--at", "nowhere"], 2).await;
     bench.expect(&["shard", "merge", "1", "1"], 2).await;
     let (holder, position, key) = median_key(&client).await;
-    bench.expect(&["shard", "split", &holder.to_string(), "--key", &key, "--wait"], 0).await;
+    let holder = holder.to_string();
+    import_during(&bench, &client, &["shard", "split", &holder, "--key", &key, "--wait"]).await;
     let map = client.admin().map().await.expect("the shard map");
     assert!(map.shards.iter().any(|shard| shard.start == position));
 
@@ -99,8 +123,7 @@ async fn splits_and_merges_survive_a_controller_kill() {
     for shard in &some {
         bench.expect(&["shard", "split", shard], 0).await;
     }
-    bench.cluster.kill(controller);
-    bench.cluster.reap(controller).await;
+    bench.kill(controller).await;
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     until("all splits ended", TIMEOUT, async || {
         let Ok(list) = client.admin().operations().await else { return false };
@@ -113,19 +136,17 @@ async fn splits_and_merges_survive_a_controller_kill() {
     assert_eq!(shards(&client).await.len(), before.len() + 2 + some.len());
     assert_all_keys(&client).await;
     until("every replica has its directory", TIMEOUT, async || {
-        let (found, wanted) = leftovers(&mut bench, &client).await;
-        found == wanted
+        has_no_leftovers(&mut bench, &client).await
     })
     .await;
     merged_again(&mut bench, &client, &some).await;
     assert_eq!(shards(&client).await.len(), before.len() + 2);
-    assert_no_loss(load, &client, &ledger).await;
-    client.close().await;
+    load.assert_no_loss().await;
     bench.stop().await;
 }
 
 /// Merges each of `lefts` with its right neighbour while the controller is killed.
-async fn merged_again(bench: &mut Testbed, client: &Client, lefts: &[String]) {
+async fn merged_again(bench: &mut Fixture, client: &Client, lefts: &[String]) {
     let before = client.admin().map().await.expect("the shard map");
     let find = |id: &str| before.shards.iter().find(|shard| shard.id.0.to_string() == id);
     let right = |left: &String| {
@@ -139,10 +160,7 @@ async fn merged_again(bench: &mut Testbed, client: &Client, lefts: &[String]) {
     for (left, right) in &pairs {
         bench.expect(&["shard", "merge", left, &right.0.to_string()], 0).await;
     }
-    let controller = bench.meta_leader().await;
-    bench.cluster.kill(controller);
-    bench.cluster.reap(controller).await;
-    bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.restart_controller().await;
     until("all are merged", TIMEOUT, async || {
         let Ok(list) = client.admin().operations().await else { return false };
         if !list.operations.iter().all(|operation| operation.has_ended()) {
@@ -162,8 +180,7 @@ async fn merged_again(bench: &mut Testbed, client: &Client, lefts: &[String]) {
     .await;
     assert_all_keys(client).await;
     until("the merged replicas left no files", TIMEOUT, async || {
-        let (found, wanted) = leftovers(bench, client).await;
-        found == wanted
+        has_no_leftovers(bench, client).await
     })
     .await;
 }

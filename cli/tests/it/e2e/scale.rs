@@ -5,11 +5,11 @@ use std::time::Duration;
 use coracle_client::topology::{NodeId, Shard};
 use coracle_server_base::net::http_get;
 
-use super::{MANY_SHARDS, Testbed, until};
+use super::{Fixture, MANY_SHARDS, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Testbed {
+impl Fixture {
     /// Waits until a node answers `GET /scale` with `status`, and returns the body.
     async fn scale_signal(&mut self, at: usize, status: u16) -> String {
         let (address, mut body) = (self.cluster.process(at).spec().ports.http, String::new());
@@ -25,7 +25,7 @@ impl Testbed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
-    let mut bench = Testbed::prepare_with_shards(5, MANY_SHARDS, &[]).await;
+    let mut bench = Fixture::prepare_with_shards(5, MANY_SHARDS, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     bench.expect(&["rebalance", "auto", "off"], 0).await;
@@ -52,8 +52,7 @@ async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
     assert!(!keys.is_empty(), "no shard keeps its majority");
     for node in [first, second] {
         let at = bench.cluster.find(node).unwrap();
-        bench.cluster.kill(at);
-        bench.cluster.reap(at).await;
+        bench.kill(at).await;
     }
     bench.scale_signal(bench.cluster.find(last).unwrap(), 503).await;
     let created = bench.run_with(&["keyspace", "create", "new", "--timeout", "1s"], b"").await;
@@ -71,7 +70,7 @@ async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_removal_loses_no_write_once_the_nodes_return() {
-    let mut bench = Testbed::prepare_with_shards(5, MANY_SHARDS, &[]).await;
+    let mut bench = Fixture::prepare_with_shards(5, MANY_SHARDS, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     assert!(bench.scale_signal(0, 503).await.starts_with("no size is set"));
@@ -91,8 +90,7 @@ async fn a_wrong_removal_loses_no_write_once_the_nodes_return() {
     // A manifest without `replicas` leaves one pod, and the volumes of the others.
     let removed = [1, 2, 3, 4];
     for at in removed {
-        bench.cluster.kill(at);
-        bench.cluster.reap(at).await;
+        bench.kill(at).await;
     }
     bench.scale_signal(0, 503).await;
     bench.cluster.restart(&removed).await.unwrap_or_else(|failure| panic!("{failure:?}"));

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Testbed, run};
+use super::{Fixture, run};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sigterm_drains_and_exits_with_0() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     bench.expect(&["put", "before", "1"], 0).await;
     for at in 0..3 {
         let status = bench.cluster.process(at).stop(Duration::from_secs(40)).await;

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::{Testbed, until};
+use super::{Fixture, until};
 use crate::offline::text;
 
 /// The time within which a hot key must be listed.
@@ -25,7 +25,7 @@ const KEY: &str = "MarkedKey4711";
 const VALUE: &str = "MarkedValue0815";
 
 /// Returns the rows of a view.
-async fn top(bench: &Testbed, view: &str) -> Vec<Value> {
+async fn top(bench: &Fixture, view: &str) -> Vec<Value> {
     let (out, _) = bench.expect(&["top", view, "-o", "json"], 0).await;
     let document: Value = serde_json::from_str(&out).unwrap();
     document["items"].as_array().unwrap_or_else(|| panic!("{out}")).clone()
@@ -47,7 +47,7 @@ async fn skewed_load(shop: &Keyspace) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn top_finds_hot_keys_and_names_missing_nodes() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Fixture::start(3).await;
     let new = NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..NewKeyspace::new("shop") };
     bench.cluster.client().admin().create_keyspace(new).await.unwrap();
     let shop = bench.cluster.client().keyspace("shop");
@@ -73,8 +73,7 @@ async fn top_finds_hot_keys_and_names_missing_nodes() {
         () = skewed_load(&shop) => unreachable!("the load never ends"),
         () = watch => {}
     }
-    bench.cluster.kill(2);
-    bench.cluster.reap(2).await;
+    bench.kill(2).await;
     let (table, notes) = bench.expect(&["top", "keys", "--once"], 0).await;
     assert!(table.starts_with("SHARD"), "{table}");
     assert!(notes.contains("no figures from n3 (down)"), "{notes}");
@@ -102,7 +101,7 @@ fn forms(marker: &str) -> Vec<String> {
 }
 
 /// Makes requests with marked keys and values. Some are slow, and some fail.
-async fn marked_requests(bench: &Testbed) {
+async fn marked_requests(bench: &Fixture) {
     let client = bench.cluster.client();
     for number in 0..4 {
         client.put(format!("{KEY}/{number}"), VALUE.repeat(50_000)).await.unwrap();
@@ -126,7 +125,7 @@ async fn marked_requests(bench: &Testbed) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raised_log_level_returns_and_reveals_no_key_or_value() {
-    let mut bench = Testbed::prepare(3, &["observability.slow_request=1ms"]).await;
+    let mut bench = Fixture::prepare(3, &["observability.slow_request=1ms"]).await;
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let specs: Vec<_> = (0..3).map(|at| bench.cluster.process(at).spec().clone()).collect();
     bench.expect(&["node", "log", "n9", "debug"], 2).await;

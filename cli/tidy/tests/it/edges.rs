@@ -99,11 +99,11 @@ const EDGES: &Edges = &[
             "storage-env",
         ],
     ),
-    ("benches", &["client", "proto", "server-base", "server-security", "storage", "storage-env"]),
+    ("benches", &["client", "jepsen-live", "proto", "server-base", "storage", "storage-env"]),
 ];
 
 /// Further dependencies that only a crate's tests have.
-const TEST_EDGES: &Edges = &[("cli", &["server-diagnosis"])];
+const TEST_EDGES: &Edges = &[("cli", &["jepsen-live", "server-diagnosis"])];
 
 /// The crate that only selects the features of the whole workspace. It depends on every other crate
 /// and is never built.

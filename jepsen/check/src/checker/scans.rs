@@ -6,11 +6,14 @@
 //! appear or not, but always at the same version.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{FINAL_READ, LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
+use crate::ledger::{self, Ack, Fate, Record, Request};
 
 /// Maximum number of violations described per scan; the rest are only counted.
 const REPORTED_MAX: usize = 20;
@@ -23,12 +26,12 @@ pub type Effect = Option<u64>;
 struct Acknowledged {
     version: u64,
     effect: Effect,
-    /// Time of the acknowledgement, on the caller's clock.
+    /// Time of the acknowledgement, on the checker's clock.
     at_us: u64,
 }
 
 /// The known writes of one key.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct KeyHistory {
     /// Sorted by version.
     acknowledged: Vec<Acknowledged>,
@@ -38,14 +41,17 @@ struct KeyHistory {
     unseen_until: u64,
 }
 
-/// Every write, by key number.
+/// The checker of a record's scans, which remembers what they showed of unknown writes.
 ///
-/// Invariants:
+/// Invariants of the record:
 /// - writes to one key are sent sequentially, so their versions increase;
 /// - no write is sent for a key whose last write has an unknown outcome.
-#[derive(Debug, Default)]
-pub struct Ledger {
-    keys: BTreeMap<u64, KeyHistory>,
+#[derive(Debug)]
+pub struct ScanChecker {
+    /// The start of the checker's clock.
+    origin: Instant,
+    /// The keys that have had a write with unknown outcome, by number.
+    unsettled: BTreeMap<u64, KeyHistory>,
 }
 
 /// An entry returned by a scan.
@@ -64,7 +70,7 @@ pub struct ScanEntry {
 pub struct ObservedScan {
     /// The version that the scan reported.
     pub version: u64,
-    /// Start time, on the ledger's clock.
+    /// Start time, on the checker's clock.
     pub began_us: u64,
     /// The entries, in the order returned.
     pub entries: Vec<ScanEntry>,
@@ -117,16 +123,28 @@ pub enum ScanOp {
     },
 }
 
+/// Returns the 16-byte key for `number`. Keys sort in numeric order.
+pub fn key(number: u64) -> String {
+    format!("k{number:015}")
+}
+
+/// Parses the number of a key.
+pub fn number(key: &[u8]) -> Option<u64> {
+    let digits = std::str::from_utf8(key).ok()?.strip_prefix('k').filter(|it| it.len() == 15)?;
+    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
+}
+
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
-    let (mut ledger, mut scans) = (Ledger::default(), Vec::new());
+    let mut checker = ScanChecker::new(Instant::now());
+    let (mut record, mut scans) = (Record::new(), Vec::new());
     for (at, call) in calls.iter().enumerate() {
         match (&call.act, call.end) {
             (ScanOp::Write { key, left: effect, version }, CallEnd::Ok) => {
-                ledger.acknowledge(*key, *version, *effect, call.ended_us);
+                checker.add(&mut record, *key, Some(*version), *effect, call.ended_us);
             }
             (ScanOp::Write { key, left: effect, .. }, CallEnd::Unknown) => {
-                ledger.record_unknown(*key, *effect)
+                checker.add(&mut record, *key, None, *effect, call.ended_us);
             }
             (ScanOp::Scan { version, entries }, CallEnd::Ok) => {
                 let (version, began_us, entries) = (*version, call.began_us, entries.clone());
@@ -138,7 +156,7 @@ pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
     scans.sort_by_key(|(_, scan)| scan.version);
     let mut violations = Vec::new();
     for (at, scan) in &scans {
-        let verdict = ledger.check_scan(scan);
+        let verdict = checker.check_scan(&record, scan);
         for rule in verdict.violations.keys() {
             let why = verdict.reported.iter().find(|reported| reported.starts_with(rule));
             let why = format!(
@@ -163,46 +181,50 @@ pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
     violations
 }
 
-impl Ledger {
-    /// Records an acknowledged write.
-    pub fn acknowledge(&mut self, key: u64, version: u64, effect: Effect, at_us: u64) {
-        let history = self.keys.entry(key).or_insert_with(|| KeyHistory {
-            acknowledged: Vec::with_capacity(1),
-            ..KeyHistory::default()
+impl ScanChecker {
+    /// Creates a checker whose clock starts at `origin`, before the first write.
+    pub fn new(origin: Instant) -> ScanChecker {
+        ScanChecker { origin, unsettled: BTreeMap::new() }
+    }
+
+    /// Returns a moment on the checker's clock.
+    pub fn time_us(&self, moment: Instant) -> u64 {
+        (moment - self.origin).as_micros() as u64
+    }
+
+    /// Adds a write of a stored history to `record`. Without a version, its outcome is unknown.
+    fn add(
+        &self,
+        record: &mut Record,
+        number: u64,
+        version: Option<u64>,
+        effect: Effect,
+        at_us: u64,
+    ) {
+        let put = |value| ledger::Effect::Put { value, ttl_ms: None };
+        let acknowledged = |version| Fate::Acknowledged(Ack { version, ..Ack::default() });
+        let ended = self.origin + Duration::from_micros(at_us);
+        record.entry(key(number)).or_default().push(Request {
+            effect: effect.map_or(ledger::Effect::Delete, put),
+            fate: version.map_or(Fate::Pending, acknowledged),
+            began: ended,
+            ended,
         });
-        history.acknowledged.push(Acknowledged { version, effect, at_us });
     }
 
-    /// Records a write with unknown outcome.
-    pub fn record_unknown(&mut self, key: u64, effect: Effect) {
-        self.keys.entry(key).or_default().unknown = Some(effect);
-    }
-
-    /// Returns whether another write may be sent for the key.
-    pub fn is_writable(&self, key: u64) -> bool {
-        self.keys.get(&key).is_none_or(|history| history.unknown.is_none())
-    }
-
-    /// Returns whether the key exists after its last acknowledged write.
-    pub fn exists(&self, key: u64) -> bool {
-        let last = self.keys.get(&key).and_then(|history| history.acknowledged.last());
-        last.is_some_and(|last| last.effect.is_some())
-    }
-
-    /// Counts the keys that exist after their last acknowledged write.
-    pub fn present(&self) -> usize {
-        self.keys.keys().filter(|key| self.exists(**key)).count()
-    }
-
-    /// Counts the acknowledged writes and the writes with unknown outcome.
-    pub fn counts(&self) -> (usize, usize) {
-        let unknown = self.keys.values().filter(|history| history.unknown.is_some()).count();
-        (self.keys.values().map(|history| history.acknowledged.len()).sum(), unknown)
+    fn history(&self, writes: &[Request]) -> KeyHistory {
+        let acknowledged = ledger::acks(writes).map(|(write, ack)| Acknowledged {
+            version: ack.version,
+            effect: write.effect.value(),
+            at_us: self.time_us(write.ended),
+        });
+        let unknown = writes.iter().rfind(|write| write.is_unknown()).map(|it| it.effect.value());
+        KeyHistory { acknowledged: acknowledged.collect(), unknown, unseen_until: 0 }
     }
 
     /// Checks a scan. All writes sent before its end must have returned. If the scan shows a write
     /// with unknown outcome, that write counts as applied at the returned version from then on.
-    pub fn check_scan(&mut self, scan: &ObservedScan) -> ScanVerdict {
+    pub fn check_scan(&mut self, record: &Record, scan: &ObservedScan) -> ScanVerdict {
         let mut verdict = ScanVerdict::default();
         for pair in scan.entries.windows(2) {
             let key = pair[1].key;
@@ -220,7 +242,13 @@ impl Ledger {
                 verdict.add("shown twice", entry.key, "not in a row".to_owned());
             }
         }
-        for (key, history) in &mut self.keys {
+        for (name, writes) in record {
+            let Some(key) = number(name.as_bytes()) else { continue };
+            let mut recorded = self.history(writes);
+            let history = match recorded.unknown {
+                Some(_) => self.unsettled.entry(key).or_insert(recorded),
+                None => &mut recorded,
+            };
             let precedes_scan = |write: &&Acknowledged| write.at_us < scan.began_us;
             let missed = history.acknowledged.iter().rev().find(precedes_scan);
             if let Some(missed) = missed.filter(|missed| missed.version > scan.version) {
@@ -228,12 +256,12 @@ impl Ledger {
                     "version {} was acknowledged before the scan at version {} began",
                     missed.version, scan.version
                 );
-                verdict.add("begins too early", *key, why);
+                verdict.add("begins too early", key, why);
             }
-            let returned = returned.remove(key);
+            let returned = returned.remove(&key);
             if let Some((rule, why)) = history.check(scan.version, returned, &mut verdict.expected)
             {
-                verdict.add(rule, *key, why);
+                verdict.add(rule, key, why);
             }
         }
         for (key, entry) in returned {
@@ -303,17 +331,23 @@ impl KeyHistory {
 mod tests {
     use super::*;
 
-    /// Builds a ledger of ten keys written at versions 100 to 109. Key 3 is overwritten at 120, 4
-    /// deleted at 121, 5 deleted and rewritten, 6 overwritten after the scan's version.
-    fn ledger() -> Ledger {
-        let mut ledger = Ledger::default();
-        (0..10).for_each(|key| ledger.acknowledge(key, 100 + key, Some(key), 1));
-        ledger.acknowledge(3, 120, Some(33), 2);
-        ledger.acknowledge(4, 121, None, 2);
-        ledger.acknowledge(5, 122, None, 2);
-        ledger.acknowledge(5, 123, Some(55), 2);
-        ledger.acknowledge(6, 300, Some(66), 9);
-        ledger
+    /// Returns a check against ten keys written at versions 100 to 109. Key 3 is overwritten at
+    /// 120, 4 deleted at 121, 5 deleted and rewritten, 6 overwritten after the scan's version. Key
+    /// 2 may have an `unknown` write.
+    fn checker(unknown: Option<Effect>) -> impl FnMut(&ObservedScan) -> ScanVerdict {
+        let (mut checker, mut record) = (ScanChecker::new(Instant::now()), Record::new());
+        let mut add =
+            |key, version, effect, at_us| checker.add(&mut record, key, version, effect, at_us);
+        (0..10).for_each(|key| add(key, Some(100 + key), Some(key), 1));
+        add(3, Some(120), Some(33), 2);
+        add(4, Some(121), None, 2);
+        add(5, Some(122), None, 2);
+        add(5, Some(123), Some(55), 2);
+        add(6, Some(300), Some(66), 9);
+        if let Some(effect) = unknown {
+            add(2, None, effect, 9);
+        }
+        move |scan: &ObservedScan| checker.check_scan(&record, scan)
     }
 
     fn valid_scan() -> ObservedScan {
@@ -330,12 +364,12 @@ mod tests {
     fn violated_rules(mutate: impl FnOnce(&mut ObservedScan)) -> Vec<&'static str> {
         let mut scan = valid_scan();
         mutate(&mut scan);
-        ledger().check_scan(&scan).violations.into_keys().collect()
+        checker(None)(&scan).violations.into_keys().collect()
     }
 
     #[test]
     fn right_scan_holds_and_planted_faults_are_found() {
-        let verdict = ledger().check_scan(&valid_scan());
+        let verdict = checker(None)(&valid_scan());
         assert!(verdict.is_valid(), "{verdict:?}");
         assert_eq!(verdict.expected, 9);
         assert_eq!(violated_rules(|scan| scan.entries.retain(|entry| entry.key != 7)), ["missing"]);
@@ -387,42 +421,38 @@ mod tests {
             scan.entries[2] = ScanEntry { key: 2, version, value };
             scan
         };
-        let mut ledger = ledger();
-        ledger.record_unknown(2, Some(22));
-        assert!(
-            !ledger.is_writable(2) && ledger.check_scan(&valid_scan()).is_valid(),
-            "not applied so far"
-        );
-        assert!(!ledger.check_scan(&with(150, 22)).is_valid(), "a scan at 200 did not show it");
+        let mut judge = checker(Some(Some(22)));
+        assert!(judge(&valid_scan()).is_valid(), "not applied so far");
+        assert!(!judge(&with(150, 22)).is_valid(), "a scan at 200 did not show it");
         let later = |version, value| ObservedScan { version: 220, ..with(version, value) };
-        assert!(!ledger.check_scan(&later(210, 23)).is_valid(), "another value");
-        let mut ledger = self::tests::ledger();
-        ledger.record_unknown(2, Some(22));
-        ledger.check_scan(&valid_scan());
+        assert!(!judge(&later(210, 23)).is_valid(), "another value");
+        let mut judge = checker(Some(Some(22)));
+        judge(&valid_scan());
         assert!(
-            !ledger.check_scan(&ObservedScan { version: 205, ..with(210, 22) }).is_valid(),
+            !judge(&ObservedScan { version: 205, ..with(210, 22) }).is_valid(),
             "above the scan's version"
         );
-        assert!(ledger.check_scan(&later(210, 22)).is_valid(), "applied");
-        assert!(ledger.check_scan(&later(210, 22)).is_valid());
-        assert!(!ledger.check_scan(&later(211, 22)).is_valid(), "applied at one version only");
+        assert!(judge(&later(210, 22)).is_valid(), "applied");
+        assert!(judge(&later(210, 22)).is_valid());
+        assert!(!judge(&later(211, 22)).is_valid(), "applied at one version only");
         let without = ObservedScan { version: 230, ..valid_scan() };
-        assert_eq!(
-            ledger.check_scan(&without).violations.into_keys().collect::<Vec<_>>(),
-            ["stale"]
-        );
+        assert_eq!(judge(&without).violations.into_keys().collect::<Vec<_>>(), ["stale"]);
     }
 
     #[test]
     fn unknown_delete_may_have_deleted() {
-        let mut ledger = ledger();
-        ledger.record_unknown(2, None);
+        let mut judge = checker(Some(None));
         let mut without = valid_scan();
         without.entries.remove(2);
-        assert!(
-            ledger.check_scan(&valid_scan()).is_valid() && ledger.check_scan(&without).is_valid()
-        );
-        assert_eq!(ledger.counts(), (15, 1));
-        assert!(ledger.exists(3) && !ledger.exists(4));
+        assert!(judge(&valid_scan()).is_valid() && judge(&without).is_valid());
+    }
+
+    #[test]
+    fn keys_have_sixteen_bytes_and_sort_numerically() {
+        assert_eq!((key(7).len(), number(key(7).as_bytes())), (16, Some(7)));
+        assert!(key(999) < key(1_000));
+        for foreign in ["k7", "x000000000000007", "k00000000000000x", ""] {
+            assert_eq!(number(foreign.as_bytes()), None, "{foreign}");
+        }
     }
 }

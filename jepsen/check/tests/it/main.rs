@@ -3,3 +3,4 @@
 mod feed_checkers;
 mod witness;
 mod search;
+mod history_files;

@@ -37,11 +37,6 @@ impl Guard {
         Guard::start(Path::new(""), disks)
     }
 
-    /// Starts a guard that kills leftover processes and removes `scratch`.
-    pub(super) fn for_scratch(scratch: &Path) -> Result<Guard, String> {
-        Guard::start(scratch, &[])
-    }
-
     /// Starts a guard that thaws `disks`, kills leftover processes and removes `scratch`.
     pub(super) fn start(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
         let mut command = Command::new("sh");

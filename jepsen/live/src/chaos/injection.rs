@@ -12,9 +12,11 @@ use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
 use super::fault::{Availability, FaultKind, InjectError, Installed};
+use super::health;
 use super::journal::{InjectionStatus, Round};
 use super::probes::Probes;
-use super::testbed::{NODES, Testbed};
+use super::target::{NODES, Target};
+use crate::testbed::Testbed;
 
 /// Deadline for the required availability to return while a fault is active.
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
@@ -27,19 +29,20 @@ pub(super) async fn inject(
     kind: &FaultKind,
     mut rng: SeededRng,
 ) -> Result<(Round, Instant), String> {
-    let target = testbed.target(&mut rng, &probes.shards()).await?;
-    let (mut fault, began) = ((kind.make)(), Instant::now());
-    let installed = fault.install(testbed, &target).await;
+    let target = Target::choose(&testbed.cluster, &mut rng, &probes.shards()).await?;
+    let began = Instant::now();
+    let installed = kind.install(testbed, &target).await;
     let mut broken = Vec::new();
     if installed.is_ok() {
         broken.extend(hold_fault(testbed, probes, kind, began).await);
     }
-    let healed = fault.heal(testbed).await;
+    let is_skipped = matches!(installed, Err(InjectError::Skipped(_)));
+    let healed = if is_skipped { Ok(()) } else { kind.heal(testbed, target.at) };
     for at in 0..NODES {
-        broken.extend(testbed.exit_reason(at).filter(|_| !kind.may_exit));
+        broken.extend(health::exit_reason(&mut testbed.cluster, at).filter(|_| !kind.may_exit));
     }
-    testbed.start_all()?;
-    let healthy = testbed.wait_healthy(kind.may_exit).await;
+    health::start_all(&mut testbed.cluster)?;
+    let healthy = health::wait_healthy(&mut testbed.cluster, kind.may_exit).await;
     broken.extend(healthy.err());
     broken.extend(wait_available(probes, (true, true), Instant::now()).await);
     let ended = Instant::now();

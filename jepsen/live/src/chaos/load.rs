@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_client::{Builder, Client};
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::probes::{self, Probes};
-use super::testbed;
 use super::workloads::{self, DynWorkload, Finding, StartContext};
 use crate::cluster::process::Cluster;
 
@@ -54,7 +54,7 @@ impl Load {
         let (mut tasks, mut rng) = (JoinSet::new(), SeededRng::new(seed));
         for workload in &workloads {
             workload.start(StartContext {
-                builder: &|name, number| testbed::builder(cluster, name, number),
+                builder: &|name, number| builder(cluster, name, number),
                 pause_times: 1,
                 rng: &mut rng,
                 stop: &stopped,
@@ -85,15 +85,24 @@ impl Load {
     }
 }
 
+/// Returns the builder of a client in one of the nodes' zones.
+fn builder(cluster: &Cluster, name: &str, number: u32) -> Builder {
+    let builder = Client::builder().seeds(cluster.addresses()).name(name);
+    // Longer than any failover: a timed-out write has an unknown outcome, which weakens the
+    // checkers.
+    let builder = builder.operation_timeout(Duration::from_secs(20));
+    builder.zone(format!("z{}", number % 3))
+}
+
 /// Reads each workload's final state, with retries, and returns the failures.
 async fn final_reads(cluster: &Cluster, workloads: &[Box<dyn DynWorkload>]) -> Vec<String> {
     let (mut findings, began) = (Vec::new(), Instant::now());
     for workload in workloads {
         loop {
             let left = FINAL_READ_MAX.saturating_sub(began.elapsed()).max(FINAL_READ_MIN);
-            let read = match testbed::client(cluster, workload.name(), 0) {
+            let read = match builder(cluster, workload.name(), 0).connect_lazy() {
                 Ok(client) => tokio::time::timeout(left, workload.final_read(client)).await,
-                Err(why) => Ok(Err(why)),
+                Err(error) => Ok(Err(error.to_string())),
             };
             let read = read.unwrap_or_else(|_| Err(format!("no response within {left:.0?}")));
             match read {

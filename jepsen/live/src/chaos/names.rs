@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::net::{self, TestNet};
-use super::shell::{run, sh};
+use crate::machines::net::{self, TestNet};
+use crate::machines::shell::{run, sh};
 
 const SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 99, 0, 251), Ipv4Addr::new(10, 99, 0, 252)];
 const HEADER_BYTES: usize = 12;

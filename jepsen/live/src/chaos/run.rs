@@ -13,11 +13,18 @@ use coracle_storage_env::Mutant;
 
 use super::fault::{FaultKind, KINDS, names};
 use super::journal::{self, Contents, InjectionStatus, Journal, Line, Opened};
-use super::net::TestNet;
+use super::table;
+use super::target::NODES;
 use super::test_run::{self, Campaign};
-use super::testbed::NODES;
-use super::{clock, shell, table, tools};
+use crate::machines::clock::{self, FakeClock};
+use crate::machines::net::TestNet;
+use crate::machines::{Hardware, shell, tools};
+use crate::testbed::{binary, block_on};
 
+/// Disk size: three times a node's data in one test run.
+const DISK_BYTES: u64 = 1 << 30;
+/// The only fault that needs libfaketime.
+const CLOCK: &str = "clock";
 /// Injections per fault in one test run: enough for a fault to meet the aftermath of the others,
 /// few enough that an interruption loses little.
 const PER_TEST_RUN: u32 = 2;
@@ -64,11 +71,7 @@ fn faults() -> PossibleValuesParser {
 /// Runs a campaign and returns whether it passed. Unless `inside` is set, re-executes this program
 /// in private namespaces.
 pub fn run(opts: Options) -> Result<bool, String> {
-    if !opts.inside {
-        tools::prepare(&[tools::NAMESPACES, tools::DISKS, tools::PACKETS, tools::CLOCKS])?;
-        return Err(tools::enter());
-    }
-    tools::check_entered()?;
+    let inside = opts.inside;
     let (dir, opened) = match opts.resume.clone() {
         Some(dir) => {
             let opened = journal::read(&dir)?.opened;
@@ -84,20 +87,46 @@ pub fn run(opts: Options) -> Result<bool, String> {
             (dir, open(opts))
         }
     };
+    let wants_clocks = opened.faults.iter().any(|name| name == CLOCK);
+    let clock_tools = if wants_clocks { tools::CLOCKS } else { &[] };
+    tools::enter(inside, &[tools::NAMESPACES, tools::DISKS, tools::PACKETS, clock_tools])?;
     std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let dir = dir.canonicalize().map_err(|error| format!("{}: {error}", dir.display()))?;
-    Journal::open(&dir)?.write(&Line::Opened(opened))?;
     clock::isolate_shm(&dir)?;
-    let net = TestNet::build(NODES)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
-    runtime.block_on(run_campaign(&dir, net))?;
+    // Before the journal exists, so that a refused run can be repeated in the same directory.
+    let has_clocks = wants_clocks && can_shift_clocks(&opened, &dir)?;
+    Journal::open(&dir)?.write(&Line::Opened(opened))?;
+    let hardware = Hardware {
+        net: Some(TestNet::build(NODES)?),
+        disk_bytes: Some(DISK_BYTES),
+        is_disk_optional: true,
+        clock_s: has_clocks.then_some(0),
+        ..Hardware::default()
+    };
+    block_on(run_campaign(&dir, hardware))?;
     let contents = journal::read(&dir)?;
     println!("\n{}", table::summary(&contents));
     let failures = failures(&contents);
     failures.iter().for_each(|line| println!("{line}"));
     println!("{} ({})", if failures.is_empty() { "PASS" } else { "FAIL" }, dir.display());
     Ok(failures.is_empty())
+}
+
+/// Returns whether the nodes can have clocks of their own. Fails if they cannot, unless the fault
+/// may be skipped.
+fn can_shift_clocks(opened: &Opened, dir: &Path) -> Result<bool, String> {
+    let (program, file) = (binary(opened.program.clone())?, dir.join("trial.clock"));
+    let tried = FakeClock::make(file.clone(), 0).and_then(|clock| clock.check_runs(&program));
+    // The file exists only if the library does.
+    let _ = std::fs::remove_file(file);
+    match tried {
+        Ok(()) => Ok(true),
+        Err(why) if opened.allow_skip.iter().any(|name| name == CLOCK) => {
+            println!("skipping the fault {CLOCK}: {why}");
+            Ok(false)
+        }
+        Err(why) => Err(format!("{why}\nTo inject the other faults, add --allow-skip {CLOCK}")),
+    }
 }
 
 fn open(opts: Options) -> Opened {
@@ -120,7 +149,7 @@ fn machine() -> String {
     format!("{cores} cores ({}), {}", model.unwrap_or("unknown"), kernel.trim())
 }
 
-async fn run_campaign(dir: &Path, net: TestNet) -> Result<(), String> {
+async fn run_campaign(dir: &Path, hardware: Hardware) -> Result<(), String> {
     let (began, mut journal) = (Instant::now(), Journal::open(dir)?);
     let mut contents = journal::read(dir)?;
     println!("{}; seed {}, in {}", contents.opened.machine, contents.opened.seed, dir.display());
@@ -131,7 +160,7 @@ async fn run_campaign(dir: &Path, net: TestNet) -> Result<(), String> {
             return Ok(());
         }
         let opened = &contents.opened;
-        let mut campaign = Campaign { dir, net, opened, journal: &mut journal };
+        let mut campaign = Campaign { dir, hardware, opened, journal: &mut journal };
         let closed = test_run::run(&mut campaign, chapter, &next_faults).await?;
         let minutes = began.elapsed().as_secs_f64() / Duration::from_secs(60).as_secs_f64();
         println!(

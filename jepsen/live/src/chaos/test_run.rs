@@ -15,17 +15,22 @@ use super::guard::Guard;
 use super::injection;
 use super::journal::{Closed, InjectionStatus, Journal, Line, Opened, Round};
 use super::load::Load;
-use super::net::TestNet;
-use super::testbed::{NODES, Testbed};
+use super::target::NODES;
 use super::workloads::{self, Finding};
+use crate::cluster::operator::Operator;
+use crate::cluster::process::Setup;
+use crate::machines::disk::Disk;
+use crate::machines::{Hardware, Machines};
+use crate::testbed::{Testbed, binary};
 
+const SHARDS: u32 = 4;
 /// Time before the first fault, for caches to fill and connections to open.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// Campaign state that a test run needs.
 pub(super) struct Campaign<'a> {
     pub(super) dir: &'a Path,
-    pub(super) net: TestNet,
+    pub(super) hardware: Hardware,
     pub(super) opened: &'a Opened,
     pub(super) journal: &'a mut Journal,
 }
@@ -42,11 +47,11 @@ pub(super) async fn run(
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let disks: Vec<PathBuf> = (0..NODES).map(|at| dir.join(format!("n{}", at + 1))).collect();
     let _guard = Guard::for_disks(&disks)?;
-    let mut test = TestRun::start(campaign, chapter, &dir).await?;
+    let (mut test, load) = TestRun::start(campaign, chapter, &dir).await?;
     let mut closed = Closed { chapter, ..Closed::default() };
     let mut rounds = Vec::new();
     for kind in faults {
-        match test.inject(kind).await {
+        match test.inject(kind, &load).await {
             Ok(round) => {
                 println!("{}", line(&round));
                 let broken = round.broken.iter().map(|broken| format!("{}: {broken}", kind.name));
@@ -61,56 +66,70 @@ pub(super) async fn run(
             }
         }
     }
-    test.finish(&dir, &rounds, &mut closed).await?;
+    let checked = load.finish(&test.testbed.cluster, &dir).await?;
+    // This kills the nodes, and unmounts their disks.
+    drop(test);
+    closed.operations = checked.operations;
+    closed.lost = losses(&checked.found, &rounds);
+    closed.findings.extend(checked.missing);
+    closed.findings.extend(checked.found.into_iter().map(|finding| finding.text));
     if closed.findings.is_empty() {
         clear(&disks);
     }
     Ok(closed)
 }
 
-/// A cluster with its load.
+/// A cluster under faults.
 struct TestRun {
     chapter: u32,
     /// Seed of this test run.
     seed: u64,
     began: Instant,
     testbed: Testbed,
-    load: Load,
     /// Number of injections so far, by fault.
     times: BTreeMap<&'static str, u64>,
 }
 
 impl TestRun {
-    async fn start(campaign: &Campaign<'_>, chapter: u32, dir: &Path) -> Result<TestRun, String> {
+    /// Bootstraps a cluster, and starts its load. Writes only under `dir`.
+    async fn start(
+        campaign: &Campaign<'_>,
+        chapter: u32,
+        dir: &Path,
+    ) -> Result<(TestRun, Load), String> {
         let Opened { program, seed, settings, .. } = campaign.opened;
-        let testbed = Testbed::build(dir, campaign.net, program.clone(), settings).await?;
+        let operator = Operator::new(&binary(program.clone())?, dir);
+        let mut machines = Machines::new(&operator);
+        for _ in 0..NODES {
+            machines.add(campaign.hardware)?;
+        }
+        let mut setup = Setup { shards: SHARDS, settings: settings.clone(), ..Setup::default() };
+        setup.settings.push("observability.log_filter=info,openraft=warn".to_owned());
+        let testbed = Testbed::start_on(machines, operator, setup, ()).await?;
         let (began, seed) = (Instant::now(), seed + u64::from(chapter));
         let load = Load::start(&testbed.cluster, workloads::all(began), seed).await?;
         tokio::time::sleep(WARM_UP).await;
-        Ok(TestRun { chapter, seed, began, testbed, load, times: BTreeMap::new() })
+        Ok((TestRun { chapter, seed, began, testbed, times: BTreeMap::new() }, load))
     }
 
-    async fn inject(&mut self, kind: &'static FaultKind) -> Result<Round, String> {
+    async fn inject(&mut self, kind: &'static FaultKind, load: &Load) -> Result<Round, String> {
         let time = self.times.entry(kind.name).or_default();
         *time += 1;
         // Independent of earlier faults, so that one fault can be reproduced alone.
         let rng = SeededRng::new(derive_seed(self.seed, kind.name, *time));
         let (mut round, from) =
-            injection::inject(&mut self.testbed, &self.load.probes, kind, rng).await?;
+            injection::inject(&mut self.testbed, &load.probes, kind, rng).await?;
         round.chapter = self.chapter;
         round.began_ms = (from - self.began).as_millis() as u64;
         round.ended_ms = self.began.elapsed().as_millis() as u64;
         Ok(round)
     }
+}
 
-    /// Stops the load and runs the checkers.
-    async fn finish(self, dir: &Path, rounds: &[Round], closed: &mut Closed) -> Result<(), String> {
-        let checked = self.load.finish(&self.testbed.cluster, dir).await?;
-        closed.operations = checked.operations;
-        closed.lost = losses(&checked.found, rounds);
-        closed.findings.extend(checked.missing);
-        closed.findings.extend(checked.found.into_iter().map(|finding| finding.text));
-        Ok(())
+impl Drop for TestRun {
+    fn drop(&mut self) {
+        // Always thaw: a process blocked on a frozen disk cannot even be killed.
+        self.testbed.machines.disks.iter().for_each(Disk::thaw);
     }
 }
 

@@ -46,7 +46,10 @@ impl Process {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         let err = log.try_clone().map_err(failed)?;
         let mut command = coracle_command(&self.program);
-        command.args(&self.args).args(&self.flags).stdin(Stdio::null()).stdout(log).stderr(err);
+        command.args(&self.args).arg(format!("--listen={}", self.address));
+        command
+            .args([format!("--peer-listen={}", self.peer), format!("--http-listen={}", self.http)]);
+        command.args(&self.flags).stdin(Stdio::null()).stdout(log).stderr(err);
         let child = command.envs(self.variables.iter().cloned()).spawn();
         let started = child.map_err(|error| format!("{}: {error}", self.program.display()))?;
         self.child = Some(started);

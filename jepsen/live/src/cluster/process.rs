@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, Init, NodeStatus};
 use coracle_client::topology::NodeState;
-use coracle_client::{Client, Credentials, NodeId, ShardId};
+use coracle_client::{Client, Credentials, ErrorKind, NodeId, ShardId};
 use coracle_server_base::net::{self, QUIET_PORTS, free_addresses};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -38,6 +38,9 @@ const POLL: Duration = Duration::from_millis(25);
 const DELAY_STEPS: u32 = 20;
 const DELAY_STEP_PAUSE: Duration = Duration::from_millis(300);
 
+/// The default ports for clients, peers and HTTP.
+const PORTS: [u16; 3] = [7400, 7500, 7600];
+
 /// Small budgets: all nodes share this machine.
 const SETTINGS: &[&str] = &[
     "test.fault_injection=true",
@@ -62,10 +65,15 @@ pub struct Setup {
     pub replicas: u32,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
+    /// Whether the nodes keep the program's defaults, instead of the small budgets of fault tests.
+    pub keeps_defaults: bool,
     /// The nodes whose incoming peer traffic can be slowed; see [`Cluster::limit_links`].
     pub relayed: Vec<usize>,
     /// Environment of each node; empty for loopback and a scratch directory.
     pub envs: Vec<NodeEnv>,
+    /// The addresses through which the initial nodes find each other; empty for those on which they
+    /// listen.
+    pub join: Vec<String>,
     /// Whether the data directories already hold a cluster.
     pub exists: bool,
     /// Whether to leave the nodes without a cluster, for the scenario's own `init`.
@@ -135,7 +143,10 @@ impl Cluster {
         };
         let (clients, rest) = ports.split_at(nodes);
         let (peers, https) = rest.split_at(nodes);
-        let join: Vec<String> = peers.iter().map(ToString::to_string).collect();
+        let mut join = setup.join;
+        if join.is_empty() {
+            join.extend(peers.iter().map(ToString::to_string));
+        }
         let mut relays = BTreeMap::new();
         for at in relayed {
             relays.insert(at, Relay::start(peers[at]).await.map_err(|error| error.to_string())?);
@@ -144,7 +155,9 @@ impl Cluster {
             "--log-format=text".to_owned(),
             format!("--exit-with-parent={}", std::process::id()),
         ];
-        common.extend(SETTINGS.iter().map(|setting| format!("--set={setting}")));
+        if !setup.keeps_defaults {
+            common.extend(SETTINGS.iter().map(|setting| format!("--set={setting}")));
+        }
         common.extend(settings.iter().map(|setting| format!("--set={setting}")));
         let client = connect(clients.iter().map(ToString::to_string).collect(), setup.credentials)?;
         let nodes = Vec::new();
@@ -181,9 +194,6 @@ impl Cluster {
         args.extend([
             "server".to_owned(),
             format!("--data-dir={}", dir.display()),
-            format!("--listen={client}"),
-            format!("--peer-listen={peer}"),
-            format!("--http-listen={http}"),
             format!("--zone=z{}", at % 3),
             format!("--join={}", join.join(",")),
         ]);
@@ -256,14 +266,13 @@ impl Cluster {
 
     /// Waits for the cluster. If `new` is set, bootstraps it with those shard and replica counts.
     async fn form(&mut self, new: Option<(u32, u32)>) -> Result<(), String> {
-        let deadline = Instant::now() + START_DEADLINE;
         if let Some((shards, replicas)) = new {
             let shards = if shards == 0 { 16 } else { shards };
             let nodes = self.nodes.len() as u32;
             let replicas = if replicas == 0 { nodes.min(3) } else { replicas };
-            let made = self.client.admin().init(Init { nodes, shards, replicas }).await;
-            made.map_err(|error| format!("init: {error}"))?;
+            bootstrap(&self.client, Init { nodes, shards, replicas }).await?;
         }
+        let deadline = Instant::now() + START_DEADLINE;
         for at in 0..self.nodes.len() {
             self.wait_for(at, deadline, is_healthy).await?;
         }
@@ -284,6 +293,12 @@ impl Cluster {
     /// Sets the binary and the extra flags for the next start of a node that has no wrapper.
     pub fn set_command(&mut self, at: usize, program: &Path, flags: Vec<String>) {
         (self.nodes[at].program, self.nodes[at].flags) = (program.to_owned(), flags);
+    }
+
+    /// Sets the IP address for the next start of a stopped node. The client keeps its seeds.
+    pub fn set_address(&mut self, at: usize, address: Ipv4Addr) {
+        let node = &mut self.nodes[at];
+        [node.address, node.peer, node.http] = PORTS.map(|port| format!("{address}:{port}"));
     }
 
     /// Returns the number of nodes.
@@ -566,6 +581,27 @@ fn connect(seeds: Vec<String>, credentials: Option<Credentials>) -> Result<Clien
     builder.connect_lazy().map_err(|error| error.to_string())
 }
 
+/// Bootstraps a cluster. On a busy machine a node may answer too late; the next attempt then
+/// continues the same plan.
+pub(crate) async fn bootstrap(client: &Client, init: Init) -> Result<(), String> {
+    let (deadline, mut is_retry) = (Instant::now() + START_DEADLINE, false);
+    loop {
+        let Err(error) = client.admin().init(init).await else { return Ok(()) };
+        let is_transient = match (error.reason(), error.kind()) {
+            // An earlier attempt succeeded after its timeout.
+            (Some("ALREADY_INITIALIZED"), _) if is_retry => return Ok(()),
+            (Some("CONFLICT"), _) => true,
+            (_, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut) => true,
+            _ => false,
+        };
+        if !is_transient || Instant::now() >= deadline {
+            return Err(format!("init: {error}"));
+        }
+        is_retry = true;
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 fn is_healthy(status: &NodeStatus) -> bool {
     !status.groups.is_empty() && all_led(status)
 }
@@ -601,7 +637,7 @@ pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
 fn default_ports(envs: &[NodeEnv]) -> Vec<SocketAddr> {
     let of =
         |port: u16| envs.iter().map(move |node_env| SocketAddr::from((node_env.address, port)));
-    [7400, 7500, 7600].into_iter().flat_map(of).collect()
+    PORTS.into_iter().flat_map(of).collect()
 }
 
 fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {

@@ -1,44 +1,42 @@
-//! Runs a gRPC proxy in front of each node that randomly drops responses and duplicates requests,
-//! and counts both. Only pipeline messages are decoded.
+//! Stands between clients and one node as a gRPC proxy, and lets a script answer each call. It can
+//! also end TLS, and close or silence its connections.
 //!
-//! Clients reach the proxies through an address map. A proxy drops only responses to applied
-//! writes. It sends a duplicate immediately or after a delay, to the same node or another, and
-//! counts it only if a node responds.
+//! The script of [`Proxies`] loses answers and duplicates writes at random. The cases that check
+//! the rules of a client have scripts of their own.
 
-use std::collections::BTreeMap;
+mod random;
+
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
-use std::pin::Pin;
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_proto::limits::MESSAGE_BYTES_MAX;
-use coracle_proto::v1;
-use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::v1::{cluster_service_server, kv_service_server};
-use futures_util::stream::{BoxStream, StreamExt, once};
+use coracle_client::net::Stream as Socket;
+use coracle_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use prost::Message;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-use tokio::net::TcpListener;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming};
 use tonic::codegen::Service;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::http::{Request as HttpRequest, Response as HttpResponse};
-use tonic::server::{NamedService, StreamingService};
-use tonic::transport::server::TcpIncoming;
+use tonic::metadata::MetadataMap;
+use tonic::server::StreamingService;
 use tonic::transport::{Channel, Endpoint, Server};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
-const PIPELINE: &str = "/coracle.v1.KvService/Pipeline";
+pub use random::{FaultCounts, FaultRates, Proxies};
 
 /// Connect timeout. A killed node is redialled until it is back.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -47,110 +45,110 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Maximum delay of a duplicate, so that some arrive long after the original was answered.
-const COPY_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Bytes that wait between a connection and its server. Beyond it, the writer waits.
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// Timeout after which an unanswered duplicate is not counted.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The encoded messages that answer a call, and its error.
+pub(crate) type Answers = BoxStream<'static, Result<Bytes, Status>>;
 
-/// Probabilities of the proxy's faults.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct FaultRates {
-    /// Fraction of write responses that are dropped.
-    pub drop: f64,
-    /// Fraction of writes that are sent twice.
-    pub duplicate: f64,
+/// The wait for the headers of those answers.
+pub(crate) type Answering = BoxFuture<'static, Result<Response<Answers>, Status>>;
+
+type Script = Box<dyn Fn(Head, Streaming<Bytes>) -> Answering + Send + Sync>;
+
+/// The proxy in front of one node. Dropping it closes its listener and its connections.
+pub(crate) struct Proxy {
+    address: SocketAddr,
+    shared: Arc<Shared>,
+    _listener: JoinSet<()>,
 }
 
-/// Counts of injected faults.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct FaultCounts {
-    /// Dropped responses to applied writes.
-    pub dropped: u64,
-    /// Duplicated writes that a node answered.
-    pub duplicated: u64,
-    /// Duplicates answered as applied, from the stored result or because they arrived first.
-    pub duplicates_applied: u64,
-    /// Duplicates refused by a non-leader, or because the client had finished the write.
-    pub duplicates_refused: u64,
+struct Shared {
+    script: Script,
+    tls: Mutex<Option<TlsAcceptor>>,
+    /// Ends the service of the present connections. True keeps their sockets open.
+    silences: watch::Sender<bool>,
 }
 
-/// The proxies of a cluster. Dropping this stops them.
-pub struct Proxies {
-    table: BTreeMap<String, String>,
-    shared: Arc<ProxyState>,
-    _tasks: JoinSet<()>,
+/// All of a call but its messages.
+#[derive(Clone)]
+pub(crate) struct Head {
+    /// The client's end of the connection.
+    pub(crate) connection: SocketAddr,
+    /// Whether the client has shown a certificate.
+    pub(crate) has_certificate: bool,
+    pub(crate) headers: MetadataMap,
+    path: PathAndQuery,
+    upstream: Channel,
 }
 
-struct ProxyState {
-    rates: FaultRates,
-    random: Mutex<StdRng>,
-    nodes: Vec<Channel>,
-    dropped: AtomicU64,
-    duplicates_applied: AtomicU64,
-    duplicates_refused: AtomicU64,
-    counts_follower_reads: AtomicBool,
-    follower_reads: AtomicU64,
+impl Proxy {
+    /// Starts a proxy in plain text at `address`, whose port may be 0. The script gets each call's
+    /// head and messages.
+    pub(crate) async fn start(
+        address: SocketAddr,
+        upstream: Channel,
+        script: impl Fn(Head, Streaming<Bytes>) -> Answering + Send + Sync + 'static,
+    ) -> io::Result<Proxy> {
+        let listener = TcpListener::bind(address).await?;
+        let address = listener.local_addr()?;
+        let (tls, silences) = (Mutex::new(None), watch::Sender::new(false));
+        let shared = Arc::new(Shared { script: Box::new(script), tls, silences });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(accept(listener, upstream, shared.clone()));
+        Ok(Proxy { address, shared, _listener: tasks })
+    }
+
+    /// Returns the proxy's listen address.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Expects TLS on new connections. The node still gets plain text.
+    pub(crate) fn use_tls(&self, tls: TlsAcceptor) {
+        *self.shared.tls.lock() = Some(tls);
+    }
+
+    /// Closes the present connections.
+    pub(crate) fn disconnect(&self) {
+        self.shared.silences.send_replace(false);
+    }
+
+    /// Leaves the present connections open, but no longer reads or writes them.
+    pub(crate) fn silence(&self) {
+        self.shared.silences.send_replace(true);
+    }
 }
 
-impl Proxies {
-    /// Starts one proxy for each address.
-    pub async fn start(
-        addresses: &[String],
-        rates: FaultRates,
-        seed: u64,
-    ) -> Result<Proxies, String> {
-        let nodes = addresses.iter().map(|address| dial(address)).collect::<Result<_, _>>()?;
-        let shared = Arc::new(ProxyState::new(nodes, rates, seed));
-        let (mut table, mut tasks) = (BTreeMap::new(), JoinSet::new());
-        for (at, address) in addresses.iter().enumerate() {
-            let failed = |error: std::io::Error| format!("proxy for {address}: {error}");
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
-            let own = listener.local_addr().map_err(failed)?;
-            table.insert(address.clone(), own.to_string());
-            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-            let proxy = Proxy { shared: shared.clone(), at };
-            let served = Server::builder()
-                .initial_stream_window_size(STREAM_WINDOW)
-                .initial_connection_window_size(CONNECTION_WINDOW)
-                .add_service(NamedProxy::<true>(proxy.clone()))
-                .add_service(NamedProxy::<false>(proxy))
-                .serve_with_incoming(incoming);
-            tasks.spawn(async move {
-                if let Err(error) = served.await {
-                    eprintln!("the proxy at {own} failed: {error}");
-                }
-            });
-        }
-        Ok(Proxies { table, shared, _tasks: tasks })
+impl Head {
+    /// Returns the name of the gRPC method, without its service.
+    pub(crate) fn method(&self) -> &str {
+        self.path.path().rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns the map from node address to proxy address.
-    pub fn table(&self) -> BTreeMap<String, String> {
-        self.table.clone()
+    /// Sends the call to the node with these messages, once the result is polled.
+    pub(crate) fn forward(self, messages: impl Stream<Item = Bytes> + Send + 'static) -> Answering {
+        let Head { headers, path, upstream, .. } = self;
+        Box::pin(async move {
+            let mut node = Grpc::new(upstream)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX);
+            let ready = node.ready().await;
+            ready.map_err(|error| Status::unavailable(format!("proxy upstream: {error}")))?;
+            let mut request = Request::new(messages);
+            *request.metadata_mut() = headers;
+            let response = node.streaming(request, path, RawCodec).await.map_err(for_client)?;
+            Ok(response.map(|answers| answers.map_err(for_client).boxed()))
+        })
     }
+}
 
-    /// Starts to count the gets that followers serve, at the cost of decoding every response.
-    pub fn count_follower_reads(&self) {
-        self.shared.counts_follower_reads.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the count since [`Proxies::count_follower_reads`].
-    pub fn follower_reads(&self) -> u64 {
-        self.shared.follower_reads.load(Ordering::Relaxed)
-    }
-
-    /// Returns the counts of faults so far.
-    pub fn counts(&self) -> FaultCounts {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let applied = load(&self.shared.duplicates_applied);
-        let refused = load(&self.shared.duplicates_refused);
-        FaultCounts {
-            dropped: load(&self.shared.dropped),
-            duplicated: applied + refused,
-            duplicates_applied: applied,
-            duplicates_refused: refused,
-        }
+/// Reports a broken connection to the node with the code that a client's own would have. Only
+/// such errors have a source.
+fn for_client(status: Status) -> Status {
+    match status.source().is_some() {
+        true => Status::unavailable(format!("proxy upstream: {}", status.message())),
+        false => status,
     }
 }
 
@@ -165,245 +163,104 @@ pub(crate) fn dial(address: &str) -> Result<Channel, String> {
     Ok(endpoint.connect_lazy())
 }
 
-impl ProxyState {
-    fn new(nodes: Vec<Channel>, rates: FaultRates, seed: u64) -> ProxyState {
-        ProxyState {
-            rates,
-            random: Mutex::new(StdRng::seed_from_u64(seed)),
-            nodes,
-            dropped: AtomicU64::new(0),
-            duplicates_applied: AtomicU64::new(0),
-            duplicates_refused: AtomicU64::new(0),
-            counts_follower_reads: AtomicBool::new(false),
-            follower_reads: AtomicU64::new(0),
-        }
-    }
-
-    fn chance(&self, share: f64) -> bool {
-        share > 0.0 && self.random.lock().random::<f64>() < share
-    }
-
-    fn note_follower_reads(&self, message: &Bytes) {
-        if !self.counts_follower_reads.load(Ordering::Relaxed) {
-            return;
-        }
-        for answer in v1::PipelineResponses::decode(message.clone()).unwrap_or_default().responses {
-            if let Some(Answer::Get(get)) = answer.result
-                && get.served.is_some_and(|served| !served.leader)
-            {
-                self.follower_reads.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-    }
-
-    /// Randomly drops responses from a message; `None` if none remain.
-    fn drop_responses(&self, message: Bytes) -> Option<Bytes> {
-        if self.rates.drop <= 0.0 {
-            return Some(message);
-        }
-        let Ok(mut answers) = v1::PipelineResponses::decode(message.clone()) else {
-            return Some(message);
+async fn accept(listener: TcpListener, upstream: Channel, shared: Arc<Shared>) {
+    let mut connections = JoinSet::new();
+    while let Ok((socket, connection)) = listener.accept().await {
+        while connections.try_join_next().is_some() {}
+        let head = Head {
+            connection,
+            has_certificate: false,
+            headers: MetadataMap::new(),
+            path: PathAndQuery::from_static("/"),
+            upstream: upstream.clone(),
         };
-        let before = answers.responses.len();
-        answers
-            .responses
-            .retain(|answer| !(is_applied(answer) == Some(true) && self.chance(self.rates.drop)));
-        let dropped = before - answers.responses.len();
-        self.dropped.fetch_add(dropped as u64, Ordering::Relaxed);
-        match (dropped, answers.responses.is_empty()) {
-            (0, _) => Some(message),
-            (_, true) => None,
-            (_, false) => Some(answers.encode_to_vec().into()),
-        }
+        let handler = Handler { shared: shared.clone(), head };
+        connections.spawn(handler.serve(socket, shared.silences.subscribe()));
     }
+}
 
-    /// Randomly resends writes of a message, to the same node or another.
-    fn maybe_duplicate(self: &Arc<Self>, at: usize, message: &Bytes) {
-        if self.rates.duplicate <= 0.0 {
-            return;
-        }
-        let requests = v1::PipelineRequests::decode(message.clone()).unwrap_or_default().requests;
-        for request in requests {
-            if is_write(&request) && self.chance(self.rates.duplicate) {
-                self.spawn_duplicate(at, v1::PipelineRequests { requests: vec![request] });
+/// The server of one connection, or of one call on it.
+#[derive(Clone)]
+struct Handler {
+    shared: Arc<Shared>,
+    /// What is known so far of its calls.
+    head: Head,
+}
+
+impl Handler {
+    async fn serve(
+        mut self,
+        socket: TcpStream,
+        mut silences: watch::Receiver<bool>,
+    ) -> io::Result<()> {
+        socket.set_nodelay(true)?;
+        let tls = self.shared.tls.lock().clone();
+        let mut socket: Box<dyn Socket> = match tls {
+            Some(tls) => {
+                let socket = tls.accept(socket).await?;
+                self.head.has_certificate = socket.get_ref().1.peer_certificates().is_some();
+                Box::new(socket)
             }
-        }
-    }
-
-    fn spawn_duplicate(self: &Arc<Self>, at: usize, request: v1::PipelineRequests) {
-        let (delay, elsewhere) = {
-            let mut random = self.random.lock();
-            let delay = match random.random::<bool>() {
-                true => COPY_DELAY_MAX.mul_f64(random.random::<f64>()),
-                false => Duration::ZERO,
-            };
-            (delay, random.random_range(0..4 * self.nodes.len()))
+            None => Box::new(socket),
         };
-        // A quarter of the duplicates go to a random node, the rest to the original one.
-        let at = if elsewhere < self.nodes.len() { elsewhere } else { at };
-        let (shared, request) = (self.clone(), Bytes::from(request.encode_to_vec()));
-        tokio::spawn(async move {
-            tokio::time::sleep(delay).await;
-            let copy = shared.send_duplicate(at, request);
-            let counter = match tokio::time::timeout(COPY_TIMEOUT, copy).await {
-                Ok(Some(true)) => &shared.duplicates_applied,
-                Ok(Some(false)) => &shared.duplicates_refused,
-                // The duplicate may not have arrived.
-                Ok(None) | Err(_) => return,
-            };
-            counter.fetch_add(1, Ordering::Relaxed);
-        });
-    }
-
-    /// Sends a duplicate and returns whether it is reported as applied; `None` without a response.
-    async fn send_duplicate(&self, at: usize, request: Bytes) -> Option<bool> {
-        let mut node = Grpc::new(self.nodes[at].clone());
-        node.ready().await.ok()?;
-        let one = Request::new(once(std::future::ready(request)));
-        let answers =
-            node.streaming(one, PathAndQuery::from_static(PIPELINE), RawCodec).await.ok()?;
-        let answer = answers.into_inner().message().await.ok()??;
-        let answers = v1::PipelineResponses::decode(answer).ok()?;
-        answers.responses.first().and_then(is_applied)
+        // tonic serves `far` in a task that ends once `near` is dropped.
+        let (mut near, far) = tokio::io::duplex(BUFFER_BYTES);
+        let server = Server::builder()
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32);
+        let incoming = stream::iter([Ok::<_, Infallible>(far)]);
+        server.serve_with_incoming(self, incoming).await.map_err(io::Error::other)?;
+        tokio::select! {
+            biased;
+            _ = silences.changed() => {}
+            copied = copy_bidirectional(&mut socket, &mut near) => return copied.map(drop),
+        }
+        if *silences.borrow() {
+            std::future::pending::<()>().await;
+        }
+        Ok(())
     }
 }
 
-/// Compacts a node's replica of a shard. Returns false if the server does not support this.
-pub async fn compact(address: &str, shard: u64) -> Result<bool, String> {
-    let mut node = Grpc::new(dial(address)?);
-    node.ready().await.map_err(|error| format!("{address}: {error}"))?;
-    let path = PathAndQuery::from_static("/coracle.v1.AdminService/CompactShard");
-    // A message whose first field is the shard.
-    let request = Request::new(Bytes::from(shard.encode_to_vec()));
-    match node.unary(request, path, RawCodec).await {
-        Ok(_) => Ok(true),
-        Err(status) if status.code() == Code::Unimplemented => Ok(false),
-        Err(status) => Err(format!("compact shard {shard} on {address}: {status}")),
-    }
-}
-
-fn is_write(request: &v1::PipelineRequest) -> bool {
-    matches!(
-        request.operation,
-        Some(Operation::Put(_) | Operation::Delete(_) | Operation::Write(_))
-    )
-}
-
-/// Returns whether a response reports an applied write; `None` if it does not answer a write.
-fn is_applied(answer: &v1::PipelineResponse) -> Option<bool> {
-    match answer.result.as_ref()? {
-        Answer::Put(put) => Some(put.applied),
-        Answer::Delete(delete) => Some(delete.applied),
-        Answer::Write(write) => Some(write.applied),
-        Answer::Error(_) => Some(false),
-        _ => None,
-    }
-}
-
-/// The proxy in front of one node.
-#[derive(Clone)]
-struct Proxy {
-    shared: Arc<ProxyState>,
-    at: usize,
-}
-
-impl Proxy {
-    async fn forward(
-        self,
-        path: PathAndQuery,
-        request: Request<Streaming<Bytes>>,
-    ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
-        let is_pipeline = path.path() == PIPELINE;
-        let (metadata, _, asked) = request.into_parts();
-        let (shared, at) = (self.shared.clone(), self.at);
-        // Treat a client error as the end of its stream.
-        let asked = asked.take_while(|message| std::future::ready(message.is_ok()));
-        let asked = asked.filter_map(|message| std::future::ready(message.ok()));
-        let asked = asked.inspect(move |message| {
-            if is_pipeline {
-                shared.maybe_duplicate(at, message);
-            }
-        });
-        let mut node = Grpc::new(self.shared.nodes[self.at].clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let ready = node.ready().await;
-        ready.map_err(|error| Status::unavailable(format!("proxy upstream: {error}")))?;
-        let mut upstream_request = Request::new(asked);
-        *upstream_request.metadata_mut() = metadata;
-        let (metadata, answers, extensions) =
-            node.streaming(upstream_request, path, RawCodec).await?.into_parts();
-        let shared = self.shared;
-        let answers = answers.filter_map(move |answer| {
-            let left = match answer {
-                Ok(message) if is_pipeline => {
-                    shared.note_follower_reads(&message);
-                    shared.drop_responses(message).map(Ok)
-                }
-                answer => Some(answer),
-            };
-            std::future::ready(left)
-        });
-        Ok(Response::from_parts(metadata, answers.boxed(), extensions))
-    }
-}
-
-/// A proxy registered as one gRPC service: `true` for the KV service, `false` for the cluster
-/// service.
-#[derive(Clone)]
-struct NamedProxy<const KV: bool>(Proxy);
-
-impl NamedService for NamedProxy<true> {
-    const NAME: &'static str = kv_service_server::SERVICE_NAME;
-}
-
-impl NamedService for NamedProxy<false> {
-    const NAME: &'static str = cluster_service_server::SERVICE_NAME;
-}
-
-impl<const KV: bool> Service<HttpRequest<Body>> for NamedProxy<KV> {
+impl Service<HttpRequest<Body>> for Handler {
     type Response = HttpResponse<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<HttpResponse<Body>, Infallible>> + Send>>;
+    type Future = BoxFuture<'static, Result<HttpResponse<Body>, Infallible>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: HttpRequest<Body>) -> Self::Future {
-        let path = request.uri().path_and_query().cloned();
-        let path = path.unwrap_or(PathAndQuery::from_static("/"));
-        let forward = Forward { proxy: self.0.clone(), path };
+        let mut handler = self.clone();
+        if let Some(path) = request.uri().path_and_query() {
+            handler.head.path = path.clone();
+        }
         Box::pin(async move {
             // Bidirectional streaming can carry every kind of method.
             let mut server = tonic::server::Grpc::new(RawCodec)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            Ok(server.streaming(forward, request).await)
+            Ok(server.streaming(handler, request).await)
         })
     }
 }
 
-struct Forward {
-    proxy: Proxy,
-    path: PathAndQuery,
-}
-
-type Answers = BoxStream<'static, Result<Bytes, Status>>;
-
-impl StreamingService<Bytes> for Forward {
+impl StreamingService<Bytes> for Handler {
     type Response = Bytes;
     type ResponseStream = Answers;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Answers>, Status>> + Send>>;
+    type Future = Answering;
 
-    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        Box::pin(self.proxy.clone().forward(self.path.clone(), request))
+    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Answering {
+        let (headers, _, messages) = request.into_parts();
+        (self.shared.script)(Head { headers, ..self.head.clone() }, messages)
     }
 }
 
 /// Codec that passes messages through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RawCodec;
+struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;
@@ -436,59 +293,5 @@ impl Decoder for RawCodec {
 
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn shared(rates: FaultRates) -> ProxyState {
-        ProxyState::new(Vec::new(), rates, 1)
-    }
-
-    #[test]
-    fn only_responses_to_applied_writes_are_dropped() {
-        let write = |applied| v1::WriteResponse { applied, ..Default::default() };
-        let results = [
-            Answer::Write(write(true)),
-            Answer::Write(write(false)),
-            Answer::Error(Default::default()),
-            Answer::Get(Default::default()),
-            Answer::Write(write(true)),
-        ];
-        let answers = results.into_iter().zip(1..);
-        let answers = answers.map(|(result, id)| v1::PipelineResponse { id, result: Some(result) });
-        let message = v1::PipelineResponses { responses: answers.collect(), window: 0 };
-        let message = Bytes::from(message.encode_to_vec());
-        let none = shared(FaultRates::default());
-        assert_eq!(none.drop_responses(message.clone()), Some(message.clone()));
-        let all = shared(FaultRates { drop: 1.0, ..FaultRates::default() });
-        let left = all.drop_responses(message.clone()).expect("some responses remain");
-        let left = v1::PipelineResponses::decode(left).expect("a message").responses;
-        assert_eq!(left.iter().map(|answer| answer.id).collect::<Vec<_>>(), [2, 3, 4]);
-        assert_eq!(all.dropped.load(Ordering::Relaxed), 2);
-        let applied = v1::PipelineResponses {
-            responses: vec![v1::PipelineResponse {
-                id: 1,
-                result: Some(Answer::Write(write(true))),
-            }],
-            window: 0,
-        };
-        assert_eq!(all.drop_responses(applied.encode_to_vec().into()), None, "nothing is left");
-    }
-
-    #[test]
-    fn only_writes_are_duplicated() {
-        let request = |operation| v1::PipelineRequest {
-            id: 1,
-            timeout_ms: 1,
-            needs: 0,
-            keyspace_id: 0,
-            trace_context: Default::default(),
-            operation: Some(operation),
-        };
-        assert!(is_write(&request(Operation::Write(Default::default()))));
-        assert!(!is_write(&request(Operation::Get(Default::default()))));
     }
 }

@@ -1,5 +1,5 @@
-//! Relays TCP traffic to one listener with an adjustable delay and bandwidth, in order
-//! and without loss.
+//! Relays TCP traffic with an adjustable delay and bandwidth, in order and without loss. The target
+//! is fixed, or chosen for each connection.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -54,6 +54,13 @@ impl Link {
 impl Relay {
     /// Starts a relay to `target`, initially without limits.
     pub(crate) async fn start(target: SocketAddr) -> std::io::Result<Relay> {
+        Relay::start_choosing(move || Some(target)).await
+    }
+
+    /// Starts a relay that asks for the target of each connection. `None` closes the connection.
+    pub(crate) async fn start_choosing(
+        target: impl FnMut() -> Option<SocketAddr> + Send + 'static,
+    ) -> std::io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let [link, replies]: [Arc<Mutex<Link>>; 2] = Default::default();
@@ -78,11 +85,16 @@ impl Relay {
     }
 }
 
-async fn accept(listener: TcpListener, target: SocketAddr, links: [Arc<Mutex<Link>>; 2]) {
+async fn accept(
+    listener: TcpListener,
+    mut target: impl FnMut() -> Option<SocketAddr>,
+    links: [Arc<Mutex<Link>>; 2],
+) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let Ok((near, _)) = listener.accept().await else { continue };
+        let Some(target) = target() else { continue };
         let [link, replies] = links.clone();
         connections.spawn(async move {
             // If the target is down, the dialler sees its connection close immediately.

@@ -1,14 +1,13 @@
 //! Tests backups and restores with the commands that an operator uses: `restore` loses a cluster
 //! and brings it back, and `rot` damages each object of a backup.
 //!
-//! `ledger` and `damage` decide what is right, without I/O.
+//! The clients' ledger and `damage` decide what is right, without I/O.
 
-mod ledger;
 mod damage;
 mod s3;
 mod reading;
 mod load;
-mod testbed;
+mod extras;
 mod faults;
 mod prober;
 mod retry;
@@ -22,7 +21,7 @@ use std::path::PathBuf;
 
 use crate::cluster::operator::Operator;
 use crate::testbed::in_directory;
-use testbed::Run;
+use extras::Run;
 
 /// Options of both tests.
 #[derive(Clone, Debug, clap::Args)]

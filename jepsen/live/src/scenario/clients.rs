@@ -12,7 +12,7 @@ mod consumers;
 mod memory;
 mod control;
 mod workloads;
-mod testbed;
+mod drivers;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,8 @@ use crate::testbed::block_on;
 use crate::testbed::driver::{self, Driver, Mode};
 use crate::testbed::leaders::kill;
 use consumers::Consumers;
+use drivers::{Counts, Drivers, Load, Report};
 use memory::MemoryCluster;
-use testbed::{Counts, Load, Report, Testbed};
 
 /// Lag of the in-memory followers: longer than a mark takes to reach the other process, and shorter
 /// than a follower waits to catch up.
@@ -174,31 +174,31 @@ async fn with_lag(opts: &Options) -> Result<bool, String> {
     let memory = MemoryCluster::start().await?;
     memory.set_lag(LAG);
     let admin = memory.fake.client().await;
-    let testbed = Testbed::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
+    let drivers = Drivers::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
     let passed = async {
         let calls = CALLS_PER_STEP * if opts.quick { 2 } else { 10 };
-        let mut passed = check_at_lag(opts, &testbed, LAG, calls).await?;
-        let Some(lag) = control(opts, &memory, &testbed).await? else { return Ok(false) };
+        let mut passed = check_at_lag(opts, &drivers, LAG, calls).await?;
+        let Some(lag) = control(opts, &memory, &drivers).await? else { return Ok(false) };
         // Only this lag is known to expose a defective client. It cannot replace the short one,
         // because a follower that lags so far may refuse every read with a mark.
         if lag > LAG {
-            passed &= check_at_lag(opts, &testbed, lag, CONTROL_CALLS).await?;
+            passed &= check_at_lag(opts, &drivers, lag, CONTROL_CALLS).await?;
         }
         Ok::<_, String>(passed)
     };
     let passed = passed.await;
     // A failed driver explains any other error.
-    testbed.finish().await.and(passed)
+    drivers.finish().await.and(passed)
 }
 
 /// Returns whether the intact clients pass. The followers must already lag by `lag`.
 async fn check_at_lag(
     opts: &Options,
-    testbed: &Testbed,
+    drivers: &Drivers,
     lag: Duration,
     calls: u64,
 ) -> Result<bool, String> {
-    let load = testbed.load(&format!("lag{}", lag.as_millis()), false).await?;
+    let load = drivers.load(&format!("lag{}", lag.as_millis()), false).await?;
     let reports = load.run(opts.seed, load.advance(calls)).await?;
     Ok(print_reports(&format!("followers lag by {lag:?}"), &reports))
 }
@@ -208,12 +208,12 @@ async fn check_at_lag(
 async fn control(
     opts: &Options,
     memory: &MemoryCluster,
-    testbed: &Testbed,
+    drivers: &Drivers,
 ) -> Result<Option<Duration>, String> {
     let (mut expected, mut found) = (BTreeSet::new(), BTreeSet::new());
     let mut lag = LAG;
     for round in 0..CONTROL_ROUNDS_MAX {
-        let load = testbed.load(&format!("control{round}"), true).await?;
+        let load = drivers.load(&format!("control{round}"), true).await?;
         for report in load.run(opts.seed + round, load.advance(CONTROL_CALLS)).await? {
             for (rule, violations) in &report.violations {
                 let case = (report.mode.name(), *rule);
@@ -242,17 +242,17 @@ async fn with_kills(
     cluster: &mut Cluster,
     nodes: &BTreeMap<String, String>,
 ) -> Result<bool, String> {
-    let testbed = Testbed::start(opts.modes(), cluster.client().clone(), nodes, opts.seed).await?;
+    let drivers = Drivers::start(opts.modes(), cluster.client().clone(), nodes, opts.seed).await?;
     let seeds = cluster.addresses().join(",");
     let mut consumers = Consumers::start(opts.modes(), cluster.client().clone(), &seeds).await?;
     let kills = if opts.quick { 2 } else { 30 };
     let reports = async {
-        let load = testbed.load("kills", false).await?;
+        let load = drivers.load("kills", false).await?;
         let script = consumers.feed_during(kill_leaders(cluster, &load, kills, opts.seed));
         load.run(opts.seed, script).await
     };
     let reports = reports.await;
-    let reports = testbed.finish().await.and(reports)?;
+    let reports = drivers.finish().await.and(reports)?;
     let faults = format!("{kills} leaders killed");
     let passed = print_reports(&faults, &reports) & consumers.check(&faults).await;
     cluster.unexpected_exit().map_or(Ok(passed), Err)

@@ -8,7 +8,7 @@
 //! - `refusals::expect` adds a request that must fail after every later step.
 //! - `all_steps` lists a step of its own.
 
-mod testbed;
+mod extras;
 mod load;
 mod refusals;
 mod mailer;
@@ -19,8 +19,8 @@ pub mod endure;
 
 use std::path::PathBuf;
 
-use crate::testbed::in_directory;
-use testbed::Testbed;
+use crate::testbed::{Testbed, in_directory};
+use extras::Extras;
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -40,13 +40,13 @@ pub struct Options {
 pub fn run(opts: &Options) -> Result<bool, String> {
     in_directory("everything", opts.program.clone(), opts.dir.as_deref(), async |operator| {
         println!("seed {}, files in {}", opts.seed, operator.root.display());
-        let mut testbed = testbed::start(operator, opts.seed).await?;
+        let mut testbed = extras::start(operator, opts.seed).await?;
         let steps = all_steps(&mut testbed).await;
         Ok(testbed.finish(steps))
     })
 }
 
-async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
+async fn all_steps(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     step(testbed, "switch everything on", steps::switch_on).await?;
     step(testbed, "delete a keyspace and create it again", steps::create_again).await?;
     step(testbed, "decommission a node", steps::decommission).await?;
@@ -58,9 +58,9 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
 
 /// Runs a step, and then checks what must hold after each.
 async fn step(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     name: &str,
-    run: impl AsyncFnOnce(&mut Testbed) -> Result<(), String>,
+    run: impl AsyncFnOnce(&mut Testbed<Extras>) -> Result<(), String>,
 ) -> Result<(), String> {
     testbed.say(&format!("step: {name}"));
     if let Some(load) = &testbed.extras.load {

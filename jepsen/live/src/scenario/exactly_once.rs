@@ -8,13 +8,12 @@
 //! even intervals of the load's progress, and the load does not finish before the last change.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle_client::{Client, Outcome, ShardId};
-use parking_lot::Mutex;
+use coracle_client::{Client, Keyspace, Outcome, ShardId};
+use coracle_jepsen_check::ledger::{Change, Ledger};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
@@ -23,12 +22,10 @@ use tokio::time::Instant;
 
 use crate::cluster::process::{Cluster, Leader, Setup};
 use crate::cluster::proxy::{FaultCounts, FaultRates, Proxies};
-use crate::testbed::block_on;
-use crate::testbed::counters::{Acked, INCREMENT_TIMEOUT, Verdict, check, key, read_back};
+use crate::testbed::Testbed;
+use crate::testbed::counters::{self, INCREMENT_TIMEOUT};
 use crate::testbed::leaders::kill;
-
-/// Interval between progress lines.
-const PROGRESS: Duration = Duration::from_secs(10);
+use crate::testbed::servers::{Servers, with_progress};
 
 /// Factor on the fault probabilities, so that random faults reach the required counts.
 const MARGIN: f64 = 1.3;
@@ -69,9 +66,9 @@ pub struct Options {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: usize,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 impl Options {
@@ -80,57 +77,70 @@ impl Options {
     }
 }
 
-/// All outcomes that the clients received.
-#[derive(Debug, Default)]
-struct Ledger {
-    counters: Vec<Mutex<Acked>>,
-    acknowledged: AtomicU64,
-    /// Increments reported as not applied, and then reissued.
-    refused: AtomicU64,
-    unknown: Mutex<Vec<String>>,
+/// What the workers share.
+#[derive(Default)]
+struct Work {
+    ledger: Ledger,
+    /// Increments that workers have taken on.
+    tickets: AtomicU64,
+    /// Those among them that are acknowledged or have an unknown outcome. Counting them in the
+    /// ledger would block the workers.
+    ended: AtomicU64,
 }
 
 /// Runs the test, prints the results, and returns whether it passed: every increment counted once
 /// or, for the negative control, the sum drifted in every run.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    let (runs, mut good) = (opts.runs.unwrap_or(if opts.fresh_ids { 3 } else { 1 }), 0);
-    for number in 0..runs {
+    for number in 0..opts.runs.unwrap_or(if opts.fresh_ids { 3 } else { 1 }) {
         let opts = Options { seed: opts.seed + number, ..opts.clone() };
-        good += u64::from(block_on(one_run(&opts))?);
+        let setup = Setup { nodes: opts.nodes, ..Setup::default() };
+        if !opts.servers.run("exactly-once", setup, async |testbed| steps(&opts, testbed).await)? {
+            return Ok(false);
+        }
     }
-    if opts.fresh_ids {
-        println!("the control drifted in {good} of {runs} runs");
-    }
-    Ok(good == runs)
+    Ok(true)
 }
 
-async fn one_run(opts: &Options) -> Result<bool, String> {
+async fn steps(opts: &Options, testbed: &mut Testbed) -> Result<(), String> {
     let ids = if opts.fresh_ids { "a fresh request id on every attempt" } else { "request ids" };
-    println!("seed {}: {} increments with {ids}", opts.seed, opts.increments());
-    let setup = Setup { program: opts.program.clone(), nodes: opts.nodes, ..Setup::default() };
-    let mut cluster = Cluster::start_with(setup).await?;
+    testbed.say(&format!("seed {}: {} increments with {ids}", opts.seed, opts.increments()));
     let share = |count: u64| (MARGIN * count as f64 / opts.increments() as f64).min(0.5);
-    let (drop, duplicate) = (share(opts.drops), share(opts.duplicates));
-    let mix = FaultRates { drop, duplicate };
-    let proxies = Proxies::start(&cluster.addresses(), mix, opts.seed).await?;
-    let ledger = Arc::new(Ledger {
-        counters: (0..opts.counters).map(|_| Mutex::default()).collect(),
-        ..Ledger::default()
-    });
-    let began = Instant::now();
-    let gate = watch::Sender::new(0);
-    let mut load = load(opts, &cluster, &proxies, &ledger, gate.subscribe())?;
-    let progress = tokio::spawn(print_progress(ledger.clone(), began));
-    let changes = change_leaders(opts, &mut cluster, &ledger, &gate).await?;
-    while let Some(worker) = load.join_next().await {
-        worker.map_err(|error| format!("a worker: {error}"))?;
+    let rates = FaultRates { drop: share(opts.drops), duplicate: share(opts.duplicates) };
+    let proxies = Proxies::start(&testbed.cluster.addresses(), rates, opts.seed).await?;
+    let (began, gate, work) = (Instant::now(), watch::Sender::new(0), Arc::new(Work::default()));
+    let workers = load(opts, &testbed.cluster, &proxies, &work, &gate)?;
+    let line = || format!("{} increments", work.ended.load(Ordering::Relaxed));
+    with_progress(change_leaders(opts, &mut testbed.cluster, &work, &gate), line).await?;
+    with_progress(workers.join_all(), line).await;
+    let rate = opts.increments() as f64 / began.elapsed().as_secs_f64();
+    let refused = work.ledger.record().values().flatten().filter(|it| it.is_refused()).count();
+    testbed.say(&format!("{}, {rate:.0}/s; {refused} were refused and reissued", line()));
+    judge_faults(opts, testbed, proxies.counts());
+
+    let keyspace = testbed.cluster.client().keyspace("default");
+    let (sum, wrong) = counters::check(&keyspace, opts.counters, &work.ledger).await?;
+    if opts.fresh_ids {
+        let expected = work.ledger.acknowledged() as u64;
+        testbed.require(&format!("the control drifts: {sum} for {expected}"), sum != expected);
+    } else {
+        let all = opts.increments();
+        testbed.require(&format!("the sum of {all} increments is {sum}"), sum == all);
+        testbed.check("every increment has a known outcome, and counts once", &wrong);
     }
-    progress.abort();
-    let took = began.elapsed();
-    let found = read_back(&cluster.client().keyspace("default"), opts.counters).await?;
-    let acked: Vec<Acked> = ledger.counters.iter().map(|acked| acked.lock().clone()).collect();
-    let verdict = check(&acked, &found);
-    Ok(summary(opts, &ledger, proxies.counts(), &changes, &verdict, took))
+    Ok(())
+}
+
+/// Requires that the proxies have injected enough faults.
+fn judge_faults(opts: &Options, testbed: &mut Testbed, counts: FaultCounts) {
+    let FaultCounts { dropped, duplicated, duplicates_applied, .. } = counts;
+    let claim = format!("{dropped} responses were dropped, at least {}", opts.drops);
+    testbed.require(&claim, dropped >= opts.drops);
+    let claim = format!(
+        "{duplicated} requests were duplicated, at least {}; {duplicates_applied} of them were \
+         answered as applied",
+        opts.duplicates
+    );
+    testbed.require(&claim, duplicated >= opts.duplicates);
 }
 
 /// Starts the clients and their workers. Each increment takes a ticket and waits until `gate`
@@ -139,10 +149,9 @@ fn load(
     opts: &Options,
     cluster: &Cluster,
     proxies: &Proxies,
-    ledger: &Arc<Ledger>,
-    gate: watch::Receiver<u64>,
+    work: &Arc<Work>,
+    gate: &watch::Sender<u64>,
 ) -> Result<JoinSet<()>, String> {
-    let tickets = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
     for number in 0..opts.clients {
         let mut builder = Client::builder()
@@ -155,72 +164,36 @@ fn load(
         let client = builder.connect_lazy().map_err(|error| error.to_string())?;
         for worker in 0..opts.in_flight {
             let seed = opts.seed ^ (number * opts.in_flight + worker + 1) << 20;
-            workers.spawn(increment(
-                client.clone(),
-                ledger.clone(),
-                tickets.clone(),
-                opts.increments(),
-                gate.clone(),
-                StdRng::seed_from_u64(seed),
-            ));
+            let (keyspace, work) = (client.keyspace("default"), work.clone());
+            workers.spawn(increment(opts.clone(), keyspace, work, gate.subscribe(), seed));
         }
     }
     Ok(workers)
 }
 
 async fn increment(
-    client: Client,
-    ledger: Arc<Ledger>,
-    tickets: Arc<AtomicU64>,
-    increments: u64,
+    opts: Options,
+    keyspace: Keyspace,
+    work: Arc<Work>,
     mut gate: watch::Receiver<u64>,
-    mut random: StdRng,
+    seed: u64,
 ) {
+    let (mut random, timeout) = (StdRng::seed_from_u64(seed), Some(INCREMENT_TIMEOUT));
     loop {
-        let ticket = tickets.fetch_add(1, Ordering::Relaxed);
-        if ticket >= increments || gate.wait_for(|open| ticket < *open).await.is_err() {
+        let ticket = work.tickets.fetch_add(1, Ordering::Relaxed);
+        if ticket >= opts.increments() || gate.wait_for(|open| ticket < *open).await.is_err() {
             return;
         }
-        let counter = random.random_range(0..ledger.counters.len());
+        let key = counters::key(random.random_range(0..opts.counters));
+        // A refused increment is reissued.
         loop {
-            let call = client.increment(key(counter), 1).timeout(INCREMENT_TIMEOUT);
-            match call.await {
-                Ok(done) => {
-                    ledger.counters[counter].lock().values.push(done.value);
-                    ledger.acknowledged.fetch_add(1, Ordering::Relaxed);
-                    break;
-                }
-                Err(error) if error.outcome() == Outcome::NotApplied => {
-                    ledger.refused.fetch_add(1, Ordering::Relaxed);
-                }
-                Err(error) => {
-                    ledger.unknown.lock().push(format!("{}: {error}", key(counter)));
-                    break;
-                }
+            let result = work.ledger.write(&keyspace, &key, Change::Increment(1), timeout).await;
+            if !result.is_err_and(|error| error.outcome() == Outcome::NotApplied) {
+                break;
             }
         }
+        work.ended.fetch_add(1, Ordering::Relaxed);
     }
-}
-
-async fn print_progress(ledger: Arc<Ledger>, began: Instant) {
-    let mut before = 0;
-    loop {
-        tokio::time::sleep(PROGRESS).await;
-        let acknowledged = ledger.acknowledged.load(Ordering::Relaxed);
-        let rate = (acknowledged - before) as f64 / PROGRESS.as_secs_f64();
-        before = acknowledged;
-        let at = began.elapsed().as_secs_f64();
-        println!("{at:>5.0} s: {acknowledged} increments, {rate:.0}/s");
-    }
-}
-
-/// Counts of forced leader changes.
-#[derive(Clone, Copy, Debug, Default)]
-struct Changes {
-    kills: u64,
-    transfers: u64,
-    /// Number of shard leaderships that moved as a result.
-    leaderships: u64,
 }
 
 /// Spreads leader changes evenly over the increments. Each change happens under full load, and the
@@ -228,35 +201,31 @@ struct Changes {
 async fn change_leaders(
     opts: &Options,
     cluster: &mut Cluster,
-    ledger: &Ledger,
+    work: &Work,
     gate: &watch::Sender<u64>,
-) -> Result<Changes, String> {
-    let mut random = StdRng::seed_from_u64(opts.seed);
-    let mut changes = Changes::default();
+) -> Result<(), String> {
+    let (mut random, mut moved) = (StdRng::seed_from_u64(opts.seed), 0);
     let steps = opts.changes + 1;
     for step in 1..steps {
         gate.send_replace(opts.increments() * (step + 1) / steps);
         let due = opts.increments() * step / steps;
         let stuck = Instant::now() + 2 * INCREMENT_TIMEOUT;
-        // Allow for the few increments with an unknown outcome, which are never acknowledged.
-        while ledger.acknowledged.load(Ordering::Relaxed) + ledger.unknown.lock().len() as u64 * 2
-            < due
-        {
+        while work.ended.load(Ordering::Relaxed) < due {
             if Instant::now() > stuck {
                 return Err("the increments have stalled".to_owned());
             }
+            // A longer wait would let a small load reach its gate before the change.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let before = cluster.leaders().await;
-        match step % 2 {
-            1 => changes.leaderships += kill(cluster, &before, &mut random).await?,
-            _ => changes.leaderships += transfer(cluster, &before, &mut random).await?,
-        }
-        changes.kills += step % 2;
-        changes.transfers += 1 - step % 2;
+        moved += match step % 2 {
+            1 => kill(cluster, &before, &mut random).await?,
+            _ => transfer(cluster, &before, &mut random).await?,
+        };
     }
     gate.send_replace(opts.increments());
-    Ok(changes)
+    println!("{} kills and transfers have moved {moved} leaderships", opts.changes);
+    Ok(())
 }
 
 /// Transfers the leadership of a random shard.
@@ -273,66 +242,4 @@ async fn transfer(
     cluster.wait_new_leaders(&BTreeMap::from([(**shard, **leads)])).await?;
     println!("shard {shard}: leadership transferred from n{} to n{to}", leads.at + 1);
     Ok(1)
-}
-
-fn summary(
-    opts: &Options,
-    ledger: &Ledger,
-    counts: FaultCounts,
-    changes: &Changes,
-    verdict: &Verdict,
-    took: Duration,
-) -> bool {
-    let unknown = ledger.unknown.lock();
-    println!(
-        "{} increments by {} clients on {} counters in {:.0} s ({:.0}/s)",
-        verdict.expected,
-        opts.clients,
-        opts.counters,
-        took.as_secs_f64(),
-        verdict.expected as f64 / took.as_secs_f64()
-    );
-    println!(
-        "leader changes {} (required {}): {} kills, {} transfers; {} leaderships moved",
-        changes.kills + changes.transfers,
-        opts.changes,
-        changes.kills,
-        changes.transfers,
-        changes.leaderships
-    );
-    println!("dropped responses: {} (required {})", counts.dropped, opts.drops);
-    println!(
-        "duplicated requests: {} (required {}): {} answered as applied, {} refused",
-        counts.duplicated, opts.duplicates, counts.duplicates_applied, counts.duplicates_refused
-    );
-    println!(
-        "increments refused and reissued: {}; with an unknown outcome: {}",
-        ledger.refused.load(Ordering::Relaxed),
-        unknown.len()
-    );
-    unknown.iter().take(5).for_each(|line| println!("  {line}"));
-    let drift = verdict.sum - verdict.expected;
-    println!("the sum is {}, expected {}: drift {drift}", verdict.sum, verdict.expected);
-    if !opts.fresh_ids {
-        verdict.wrong.iter().take(10).for_each(|line| println!("  {line}"));
-    }
-    let did_enough = counts.dropped >= opts.drops
-        && counts.duplicated >= opts.duplicates
-        && changes.kills + changes.transfers >= opts.changes;
-    let passed = match opts.fresh_ids {
-        true => drift != 0,
-        false => {
-            let all = verdict.sum == opts.increments() as i64;
-            all && verdict.wrong.is_empty() && unknown.is_empty()
-        }
-    };
-    let verdict = match (opts.fresh_ids, passed) {
-        (false, true) if did_enough => "PASS: every increment counts once",
-        (true, true) if did_enough => "PASS: the control drifts",
-        (_, true) => "FAIL: too few faults were injected",
-        (false, false) => "FAIL: an increment did not count exactly once",
-        (true, false) => "FAIL: the control does not drift",
-    };
-    println!("{verdict}");
-    passed && did_enough
 }

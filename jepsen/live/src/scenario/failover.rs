@@ -1,31 +1,40 @@
 //! Measures a shard's write downtime when its leader is killed, paused or partitioned. Each round
-//! waits until the previous victim is back and past its vote embargo.
+//! waits until the previous victim has caught up and is past its vote embargo. A light checked load
+//! runs beside the writers that measure the gaps.
 //!
 //! Write gaps measured on two cores: p50 594 ms, p99 833 ms, max 855 ms with `--kills 100`; over 30
 //! faults, p50 1,007 ms, max 1,019 ms with `--how stop`, and p50 1,012 ms, max 1,041 ms with `--how
 //! cut`.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_client::{Client, ShardId};
-use tokio::time::Instant;
+use coracle_client::ShardId;
+use tokio::time::{Instant, sleep};
 
 use super::failover_seldom::SeldomClients;
-use crate::cluster::process::Cluster;
+use crate::cluster::process::{Cluster, Setup};
+use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 use crate::testbed::load::{Ledger, WriteLoad};
-use crate::testbed::{Quantiles, block_on};
+use crate::testbed::servers::Servers;
+use crate::testbed::{Quantiles, Testbed, moves, until};
 
 /// Two writers per shard with 5 ms pauses resolve a gap to a few milliseconds, and leave five nodes
 /// on a small machine enough CPU for heartbeats.
 const WRITERS_PER_SHARD: usize = 2;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Deadline for writes to resume; missing it aborts the measurement.
-const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
-
 /// Number of recent writes that shows that a shard has recovered.
 const RECOVERED_WRITES: usize = 20;
+
+/// The pause with `--coarse`, with which one write shows that.
+const COARSE_PAUSE: Duration = Duration::from_millis(200);
+
+/// Deadline for writes to resume, and for the victim to catch up; missing it ends the measurement.
+const RECOVERY_DEADLINE: Duration = Duration::from_secs(20);
+
+/// The checked load. Few keys make a read of a recent write likely.
+const SHAPE: LoadShape =
+    LoadShape { keys: 300, scans: 0, deadline: RECOVERY_DEADLINE, ..LoadShape::LIGHT };
 
 /// Minimum observation time after a fault.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -65,89 +74,79 @@ pub struct Options {
     /// Longest random pause of such a client between two writes, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 10_000)]
     pub seldom_ms_max: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// Write rarely, for slow servers or a busy machine; gaps then read up to 200 ms too long
+    #[arg(long)]
+    pub coarse: bool,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
-/// Runs the measurement and prints the results. Passes if no write is lost, the p99 is within its
-/// limit, and no write of a client that seldom calls fails.
+/// Runs the measurement and prints the results. Passes if every answer is right, no write is lost,
+/// the p99 is within its limit, and no write of a client that seldom calls fails.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
+    let setup = Setup { nodes: opts.nodes, ..Setup::default() };
+    opts.servers.run("failover", setup, async |testbed| {
+        let client = testbed.cluster.client().clone();
+        let pause = if opts.coarse { COARSE_PAUSE } else { WRITE_PAUSE };
+        let writers = WriteLoad::start(&client, WRITERS_PER_SHARD, pause).await?;
+        let seldom = SeldomClients::start(testbed, opts.seldom_clients, opts.seldom_ms_max).await?;
+        let steps = async |testbed: &mut Testbed, load: &CheckedLoad| {
+            load.enter("failovers");
+            rounds(opts, testbed, &writers.ledger).await
+        };
+        testbed.beside_checked_load(client, SHAPE, steps).await?;
+        seldom.finish(testbed).await;
+        testbed.stop_write_load(writers).await
+    })
 }
 
-async fn measure(opts: &Options) -> Result<bool, String> {
-    let mut cluster = Cluster::start(opts.program.as_deref(), opts.nodes).await?;
-    let client = cluster.client().clone();
-    let load = WriteLoad::start(&client, WRITERS_PER_SHARD, WRITE_PAUSE).await?;
-    let map = client.admin().map().await.map_err(|error| error.to_string())?;
-    let shards: Vec<ShardId> =
-        map.shards.iter().map(|shard| shard.id).filter(|shard| shard.0 != 0).collect();
-    let seeds = cluster.addresses();
-    let seldom = SeldomClients::start(&seeds, opts.seldom_clients, opts.seldom_ms_max).await?;
-    tokio::time::sleep(WINDOW).await;
+async fn rounds(opts: &Options, testbed: &mut Testbed, ledger: &Ledger) -> Result<(), String> {
+    let shards = Vec::from_iter(moves::arcs(testbed.cluster.client()).await?.into_keys());
     let (mut gaps, mut others, mut acknowledged) = (Vec::new(), Vec::new(), 0);
     for round in 0..opts.kills {
+        sleep(EMBARGO).await;
         let shard = shards[round as usize % shards.len()];
-        let (led, victim) = leader(&cluster, &client, shard).await?;
+        let (victim, led) = leader(&testbed.cluster, shard).await?;
         let began = Instant::now();
-        inject(&mut cluster, victim, opts.how).await?;
-        let ended = recovered(&load.ledger, shard, &shards, began).await?;
-        let gap = load.ledger.longest_gap(shard.0, began, ended);
+        inject(&mut testbed.cluster, victim, opts.how).await?;
+        let ended = recovered(opts, ledger, shard, &led, began).await?;
+        let gap = ledger.longest_gap(shard.0, began, ended);
         let untouched = shards.iter().filter(|shard| !led.contains(shard));
-        let untouched = untouched.map(|shard| load.ledger.longest_gap(shard.0, began, ended)).max();
-        println!(
-            "round {:>3}: n{} led shard {shard}; no write for {:.0} ms, elsewhere for {:.0} ms",
+        let untouched = untouched.map(|shard| ledger.longest_gap(shard.0, began, ended)).max();
+        testbed.say(&format!(
+            "round {:>3}: n{} led shard {shard}; no write for {} ms, elsewhere for {} ms",
             round + 1,
             victim + 1,
-            gap.as_secs_f64() * 1e3,
-            untouched.unwrap_or_default().as_secs_f64() * 1e3
-        );
+            gap.as_millis(),
+            untouched.unwrap_or_default().as_millis()
+        ));
         gaps.push(gap);
         others.extend(untouched);
-        heal(&mut cluster, victim, opts.how).await?;
-        acknowledged += load.ledger.acknowledged();
-        load.ledger.forget_before(Instant::now());
+        heal(&mut testbed.cluster, victim, opts.how).await?;
+        testbed.wait_applied(victim, RECOVERY_DEADLINE).await?;
+        acknowledged += ledger.acknowledged();
+        ledger.forget_before(Instant::now());
     }
-    let ledger = load.stop().await;
-    let lost = ledger.lost(&client).await?;
     let (gaps, others) = (Quantiles::of(&gaps), Quantiles::of(&others));
-    println!("{:?}, {} rounds, {} nodes", opts.how, opts.kills, opts.nodes);
+    println!("{:?}, {} rounds, {} nodes, {acknowledged} writes", opts.how, opts.kills, opts.nodes);
     println!("longest write gap, affected shard: {gaps}");
     println!("on shards led by other nodes:      {others}");
-    println!(
-        "{acknowledged} writes acknowledged, {} failed, {} lost",
-        ledger.failed().len(),
-        lost.len()
-    );
-    lost.iter().chain(ledger.failed().iter().take(10)).for_each(|line| println!("  {line}"));
-    let serves_seldom = seldom.finish().await;
-    let is_late = opts.p99_ms_max.is_some_and(|max| gaps.p99 > Duration::from_millis(max));
-    Ok(lost.is_empty() && !is_late && serves_seldom)
+    if let Some(max) = opts.p99_ms_max.map(Duration::from_millis) {
+        testbed.require(&format!("the p99 of the gaps is at most {max:?}"), gaps.p99 <= max);
+    }
+    Ok(())
 }
 
-/// Finds the process that leads `shard`, and all shards that it leads.
-async fn leader(
-    cluster: &Cluster,
-    client: &Client,
-    shard: ShardId,
-) -> Result<(Vec<ShardId>, usize), String> {
-    let deadline = Instant::now() + RECOVERY_DEADLINE;
-    loop {
-        for at in 0..cluster.len() {
-            let groups = cluster.status(at).await?.groups;
-            let leads = groups.iter().filter(|group| group.role == "leader");
-            let led: Vec<ShardId> = leads.map(|group| group.shard).collect();
-            if led.contains(&shard) {
-                return Ok((led, at));
-            }
-        }
-        if Instant::now() >= deadline {
-            let map = client.admin().cached_map();
-            return Err(format!("shard {shard} has no leader: {map:?}"));
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+/// Finds the process that leads `shard`, and all data shards that it leads.
+async fn leader(cluster: &Cluster, shard: ShardId) -> Result<(usize, Vec<ShardId>), String> {
+    until(&format!("shard {shard} has a leader"), RECOVERY_DEADLINE, async || {
+        let mut leaders = cluster.leaders().await;
+        let at = leaders.get(&shard).ok_or_else(|| format!("{leaders:?}"))?.at;
+        leaders.retain(|shard, leader| shard.0 != 0 && leader.at == at);
+        Ok((at, leaders.into_keys().collect()))
+    })
+    .await
 }
 
 async fn inject(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), String> {
@@ -164,34 +163,33 @@ async fn heal(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), 
         LeaderFault::Stop => cluster.pause(at, false)?,
         LeaderFault::Cut => cluster.cut(at, false).await?,
     }
-    cluster.wait_restarted(at).await?;
-    tokio::time::sleep(EMBARGO).await;
-    Ok(())
+    cluster.wait_restarted(at).await
 }
 
+/// Waits until `shard` is back at its rate, and each shard in `led` has taken a write.
 async fn recovered(
+    opts: &Options,
     ledger: &Ledger,
     shard: ShardId,
-    shards: &[ShardId],
+    led: &[ShardId],
     began: Instant,
 ) -> Result<Instant, String> {
-    loop {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    let (writes, recent) = (if opts.coarse { 1 } else { RECOVERED_WRITES }, WINDOW / 4);
+    sleep(WINDOW.saturating_sub(began.elapsed())).await;
+    let what =
+        format!("shard {shard} takes {writes} writes in {recent:?}, and each of {led:?} one");
+    until(&what, RECOVERY_DEADLINE - WINDOW, async || {
         let now = Instant::now();
-        if now - began >= WINDOW && ledger.since(shard.0, now - WINDOW / 4) >= RECOVERED_WRITES {
+        // The first answers after the fault may still be the old leader's.
+        let counts: Vec<usize> = led.iter().map(|it| ledger.since(it.0, began + recent)).collect();
+        if ledger.since(shard.0, now - recent) >= writes && !counts.contains(&0) {
             return Ok(now);
         }
-        if now - began >= RECOVERY_DEADLINE {
-            let counts: Vec<usize> = shards.iter().map(|it| ledger.since(it.0, began)).collect();
-            return Err(format!(
-                "shard {shard} did not return to {RECOVERED_WRITES} writes in {:?} within \
-                 {RECOVERY_DEADLINE:?}: it acknowledged {} in all, and none for {:.0?} at most. \
-                 The shards acknowledged {counts:?}. If all are as slow and the gap is short, the \
-                 machine is busy: stop other work and run again",
-                WINDOW / 4,
-                ledger.since(shard.0, began),
-                ledger.longest_gap(shard.0, began, now),
-            ));
-        }
-    }
+        Err(format!(
+            "they took {counts:?}, with a gap of {:.0?} on shard {shard}. If that is short, the \
+             machine is busy: stop other work, or pass --coarse",
+            ledger.longest_gap(shard.0, began, now),
+        ))
+    })
+    .await
 }

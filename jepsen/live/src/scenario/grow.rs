@@ -8,16 +8,15 @@ mod bulk;
 mod readings;
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::topology::NodeState;
 
-use crate::chaos::{self, Disk};
-use crate::cluster::process::{NodeEnv, Setup};
+use crate::cluster::process::Setup;
+use crate::machines::{Hardware, Machines, tools};
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{self, in_directory, moves, until};
+use crate::testbed::{Testbed, in_directory, moves, until};
 use bulk::Bulk;
 use readings::Readings;
 
@@ -51,28 +50,28 @@ pub struct Options {
     pub inside: bool,
 }
 
-struct Machines {
+struct Extras {
     data_bytes: u64,
     readings: Readings,
-    /// Each node's disk, until the node has left.
-    disks: Vec<Option<Disk>>,
 }
-
-type Testbed = testbed::Testbed<Machines>;
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(options: &Options) -> Result<bool, String> {
-    chaos::enter_for_disks(options.inside)?;
+    tools::enter(options.inside, &[tools::NAMESPACES, tools::DISKS])?;
     in_directory("grow", options.program.clone(), None, async |operator| {
         let (data_bytes, readings) = (options.mib * MIB, Readings::start());
-        let mut machines = Machines { data_bytes, readings, disks: Vec::new() };
-        let envs = (0..3).map(|_| machines.add(&operator.root)).collect::<Result<_, _>>()?;
+        let mut machines = Machines::new(&operator);
+        for at in 0..3 {
+            machines.add(hardware(data_bytes))?;
+            unlink_image(&operator.root, at)?;
+        }
         let settings = vec![
             format!("storage.memory_budget={BUDGET_MIB}MiB"),
             format!("storage.disk_reserve_bytes={}B", data_bytes / RESERVES),
         ];
-        let setup = Setup { nodes: 3, envs, settings, stays_empty: true, ..Setup::default() };
-        let mut testbed = Testbed::start(operator, setup, machines).await?;
+        let setup = Setup { settings, stays_empty: true, ..Setup::default() };
+        let extras = Extras { data_bytes, readings };
+        let mut testbed = Testbed::start_on(machines, operator, setup, extras).await?;
         (0..3).for_each(|at| testbed.observe(at));
         testbed.operator.run("init --nodes 3").await?;
         let shape = LoadShape { rate: 50, deadline: Duration::from_secs(10), ..LoadShape::LIGHT };
@@ -87,23 +86,18 @@ pub fn run(options: &Options) -> Result<bool, String> {
     })
 }
 
-impl Machines {
-    /// Creates the disk and the address of the next node.
-    fn add(&mut self, root: &Path) -> Result<NodeEnv, String> {
-        let number = self.disks.len() as u8 + 1;
-        let name = format!("n{number}");
-        // The file system takes some percent for itself.
-        let disk = Disk::make(root, &name, (self.data_bytes + OTHER_MIB * MIB) * 100 / 68)?;
-        disk.check_supported()?;
-        // The image then frees its space with the mount, even if the test is killed.
-        fs::remove_file(root.join(&name).with_extension("img")).map_err(|it| it.to_string())?;
-        let (dir, log) = (disk.folder().join("data"), root.join(name).with_extension("log"));
-        self.disks.push(Some(disk));
-        Ok(NodeEnv { address: Ipv4Addr::new(127, 0, 1, number), dir, log, wrapper: Vec::new() })
-    }
+fn hardware(data_bytes: u64) -> Hardware {
+    // The file system takes some percent for itself.
+    Hardware { disk_bytes: Some((data_bytes + OTHER_MIB * MIB) * 100 / 68), ..Hardware::default() }
 }
 
-impl Testbed {
+/// Removes the name of a disk's image, which then frees its space with the mount, even if the test
+/// is killed.
+fn unlink_image(root: &Path, at: usize) -> Result<(), String> {
+    fs::remove_file(root.join(format!("n{}.img", at + 1))).map_err(|error| error.to_string())
+}
+
+impl Testbed<Extras> {
     async fn steps(&mut self, load: &CheckedLoad) -> Result<(), String> {
         let data_bytes = self.extras.data_bytes;
         let bulk = Bulk::new(self.new_client()?, data_bytes);
@@ -111,7 +105,7 @@ impl Testbed {
         self.operator.run(&format!("rebalance set --split-size {}", data_bytes * 5 / 16)).await?;
         load.run_phase("fill three nodes", bulk.write()).await?;
         let scan = bulk.start_slow_scan().await?;
-        for disk in self.extras.disks.iter().flatten() {
+        for disk in &self.machines.disks {
             disk.leave_free(disk.bytes()? / 4)?;
         }
         load.run_phase("split", self.wait_for_shards(6)).await?;
@@ -153,7 +147,8 @@ impl Testbed {
     }
 
     async fn add(&mut self) -> Result<(), String> {
-        let at = self.cluster.add_with_env(self.extras.add(&self.operator.root)?);
+        let at = self.add_machine(hardware(self.extras.data_bytes))?;
+        unlink_image(&self.operator.root, at)?;
         self.cluster.restart(at)?;
         self.observe(at);
         self.cluster.wait_listening(at).await
@@ -172,7 +167,8 @@ impl Testbed {
     fn discard(&mut self, at: usize) -> Result<(), String> {
         self.extras.readings.end(at);
         self.cluster.kill(at)?;
-        self.extras.disks[at] = None;
+        // A disk that is still busy goes with the testbed.
+        let _ = self.machines.disks[at].unmount();
         Ok(())
     }
 

@@ -4,18 +4,17 @@
 //! The test sets only the rate above which a shard splits; the cluster chooses the split point and
 //! moves the leaders. The load has no scans, because a scan reads every shard.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_client::admin::BalancingChange;
-use coracle_client::{Client, ShardId};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
+use crate::testbed::Testbed;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape, Phase};
-use crate::testbed::moves::{self, MapWatch};
-use crate::testbed::{block_on, conclude};
+use crate::testbed::moves::{self, Arcs, MapWatch};
+use crate::testbed::servers::Servers;
 
 /// Interval between checks and progress lines.
 const POLL: Duration = Duration::from_secs(5);
@@ -41,114 +40,81 @@ pub struct Options {
     /// Keys per second that trigger an automatic split (default: a third of the hot shard's load)
     #[arg(long, value_name = "N")]
     pub split_load: Option<u64>,
-    /// Extra server setting, as `key=value`; repeatable
-    #[arg(long, value_name = "SETTING")]
-    pub set: Vec<String>,
     /// Run a short smoke test
     #[arg(long)]
     pub quick: bool,
     /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
-}
-
-impl Options {
-    fn within(&self) -> Duration {
-        Duration::from_secs(self.within)
-    }
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
-}
-
-async fn measure(opts: &Options) -> Result<bool, String> {
     // Scans touch every shard and would mask the hot one.
     let shape = LoadShape { scans: 0, ..LoadShape::during_moves(opts.rate, 4_000, opts.seed) };
     // A third of the hot shard's load: its halves exceed this, its quarters do not.
-    let split_load = opts.split_load.unwrap_or(u64::from(opts.rate) * 8 / 10 / 3);
-    // The load's distribution is measured for this long, before and after.
-    let window = Duration::from_secs(if opts.quick { 10 } else { 60 });
-    let cluster = Cluster::start_with(Setup {
-        program: opts.program.clone(),
-        nodes: opts.nodes,
-        shards: opts.shards,
-        settings: opts.set.clone(),
-        ..Setup::default()
-    });
-    let cluster = cluster.await?;
-    let client = cluster.client().clone();
-    let change = BalancingChange {
-        automatic: Some(true),
-        split_load: Some(split_load),
-        ..BalancingChange::default()
-    };
-    moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, shape).await?;
-    let watch = MapWatch::start(&cluster)?;
-    let map = client.admin().map().await.map_err(|error| error.to_string())?;
-    let hot = map.shards.iter().map(|shard| shard.id).find(|id| id.0 != 0).ok_or("no shard")?;
-    let first: BTreeSet<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
-    let keys = load.keys_of(hot.0).await?;
-    println!(
-        "shard {hot} is hot: {} of {} keys; automatic split at {} keys per second",
-        keys.len(),
-        shape.keys,
-        split_load
-    );
-    load.set_hot_keys(keys.clone());
-    load.enter("hot");
-    tokio::time::sleep(window).await;
-    let before = load.phase();
-    print_shares("before", &before);
-    let took = wait_spread(opts, &client, &load, &first).await?;
-    load.enter("spread");
-    tokio::time::sleep(window).await;
-    let after = load.phase();
-    print_shares("after", &after);
-    let report = load.stop().await?;
-    report.print_phases(0);
-    report.problems().for_each(|line| println!("  {line}"));
-    moves::settle(&client).await?;
-    let healthy = watch.check(&cluster).await?;
-    report.lost.iter().for_each(|line| println!("  {line}"));
-    let (_, share) = busiest(&after.nodes);
-    match took {
-        Some(took) => println!("split and spread automatically in {:.0} s", took.as_secs_f64()),
-        None => println!("WRONG: not split and spread within {:?}", opts.within()),
-    }
-    Ok(conclude(took.is_some() && share <= opts.share_max && report.is_clean() && healthy))
+    let split_load = opts.split_load.or(Some(u64::from(opts.rate) * 8 / 10 / 3));
+    let setup = Setup { nodes: opts.nodes, shards: opts.shards, ..Setup::default() };
+    opts.servers.run("hot", setup, async |testbed| {
+        let (client, automatic) = (testbed.cluster.client().clone(), Some(true));
+        let change = BalancingChange { automatic, split_load, ..BalancingChange::default() };
+        moves::set_balancing(&client, change).await?;
+        let watch = MapWatch::start(&testbed.cluster)?;
+        let steps =
+            async |testbed: &mut Testbed, load: &CheckedLoad| heat(opts, testbed, load).await;
+        let report = testbed.beside_checked_load(client.clone(), shape, steps).await?;
+        testbed.require("no request fails", report.failed() == 0);
+        moves::settle(&client).await?;
+        testbed.stop_map_watch(watch).await
+    })
 }
 
-/// Waits until new shards exist and no node exceeds its share. Returns the time taken, or `None` on
-/// timeout.
+async fn heat(opts: &Options, testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+    // The load's distribution is measured for this long, before and after.
+    let window = Duration::from_secs(if opts.quick { 10 } else { 60 });
+    let first = moves::arcs(testbed.cluster.client()).await?;
+    let hot = *first.keys().next().ok_or("no shard")?;
+    let keys = load.keys_of(hot.0).await?;
+    testbed.say(&format!("shard {hot} is hot, with {} keys", keys.len()));
+    load.set_hot_keys(keys);
+    load.enter("hot");
+    sleep(window).await;
+    print_shares("before", &load.phase());
+    let took = wait_spread(opts, testbed, load, &first).await?;
+    testbed.say(&format!("ok: split and spread automatically in {took:.0?}"));
+    load.enter("spread");
+    sleep(window).await;
+    let after = load.phase();
+    print_shares("after", &after);
+    let (node, share) = busiest(&after.nodes);
+    let claim = format!("n{node} serves {share:.0} %, at most {}", opts.share_max);
+    testbed.require(&claim, share <= opts.share_max);
+    Ok(())
+}
+
+/// Waits until new shards exist and no node exceeds its share. Returns the time taken.
 async fn wait_spread(
     opts: &Options,
-    client: &Client,
+    testbed: &Testbed,
     load: &CheckedLoad,
-    first: &BTreeSet<ShardId>,
-) -> Result<Option<Duration>, String> {
+    first: &Arcs,
+) -> Result<Duration, String> {
     let began = Instant::now();
     loop {
         load.reset_counts();
-        tokio::time::sleep(POLL).await;
-        let (phase, map) = (load.phase(), client.admin().map().await);
-        let map = map.map_err(|error| error.to_string())?;
-        let new = map.shards.iter().filter(|shard| !first.contains(&shard.id)).count();
-        let (_, share) = busiest(&phase.nodes);
-        println!(
-            "{:>5.0} s: {new} new shards; the busiest node serves {share:.0} %",
-            began.elapsed().as_secs_f64()
-        );
+        sleep(POLL).await;
+        let (_, share) = busiest(&load.phase().nodes);
+        let arcs = moves::arcs(testbed.cluster.client()).await?;
+        let new = arcs.keys().filter(|shard| !first.contains_key(shard)).count();
+        testbed.say(&format!("{new} new shards; the busiest node serves {share:.0} %"));
         if new > 0 && share <= opts.share_max {
-            return Ok(Some(began.elapsed()));
+            return Ok(began.elapsed());
         }
-        if began.elapsed() >= opts.within() {
-            return Ok(None);
+        if began.elapsed().as_secs() >= opts.within {
+            return Err(format!("not split and spread within {} s", opts.within));
         }
     }
 }

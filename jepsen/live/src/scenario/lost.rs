@@ -1,22 +1,20 @@
 //! Destroys a node and its disk, and checks that the cluster rebuilds its replicas on the other
 //! nodes automatically.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, OperationKind};
+use coracle_client::topology::Shard;
 use coracle_client::{ClusterMap, NodeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 use crate::testbed::moves::{self, MapWatch};
-use crate::testbed::{block_on, conclude};
+use crate::testbed::servers::Servers;
+use crate::testbed::{Testbed, until};
 
-const POLL: Duration = Duration::from_millis(100);
-/// Interval between progress lines.
-const PROGRESS: Duration = Duration::from_secs(2);
-/// Duration of the load before the node is lost.
+/// Duration of the load before the node is lost, and after the repair.
 const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Options of the test.
@@ -46,116 +44,63 @@ pub struct Options {
     /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
-}
-
-impl Options {
-    fn grace(&self) -> Duration {
-        Duration::from_secs(self.grace)
-    }
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
-}
-
-async fn measure(opts: &Options) -> Result<bool, String> {
     let (shards, keys) = if opts.quick { (4, 2_000) } else { (16, 20_000) };
     let shape = LoadShape::during_moves(opts.rate, opts.keys.unwrap_or(keys), opts.seed);
-    let cluster = Cluster::start_with(Setup {
-        program: opts.program.clone(),
-        nodes: opts.nodes,
-        shards: opts.shards.unwrap_or(shards),
-        ..Setup::default()
-    });
-    let mut cluster = cluster.await?;
-    let client = cluster.client().clone();
-    let change = BalancingChange { down_after: Some(opts.grace()), ..BalancingChange::default() };
-    moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, shape).await?;
-    let watch = MapWatch::start(&cluster)?;
+    let (nodes, shards) = (opts.nodes, opts.shards.unwrap_or(shards));
+    opts.servers.run("lost", Setup { nodes, shards, ..Setup::default() }, async |testbed| {
+        let client = testbed.cluster.client().clone();
+        let down_after = Some(Duration::from_secs(opts.grace));
+        let change = BalancingChange { down_after, ..BalancingChange::default() };
+        moves::set_balancing(&client, change).await?;
+        let watch = MapWatch::start(&testbed.cluster)?;
+        let steps =
+            async |testbed: &mut Testbed, load: &CheckedLoad| lose(opts, testbed, load).await;
+        testbed.beside_checked_load(client.clone(), shape, steps).await?;
+        moves::settle(&client).await?;
+        testbed.stop_map_watch(watch).await
+    })
+}
+
+async fn lose(opts: &Options, testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
     load.enter("before");
-    tokio::time::sleep(WARM_UP).await;
+    sleep(WARM_UP).await;
     // Lose the most important node: the meta group's leader.
-    let leaders = cluster.leaders().await;
-    let victim = leaders.iter().find(|(shard, _)| shard.0 == 0).ok_or("no leader")?.1.at;
-    let node = cluster.status(victim).await?.node.id;
-    let map = client.admin().map().await.map_err(|error| error.to_string())?;
-    let held = voters_on(&map, node);
-    println!("n{node} is lost with its disk: it held {held} replicas and led the meta group");
+    let victim = testbed.controller().await?;
+    let node = testbed.cluster.status(victim).await?.node.id;
+    testbed.say(&format!("n{node} runs the controller, and is lost with its disk"));
     load.enter("lost");
-    cluster.destroy(victim)?;
-    let began = Instant::now();
-    let took = wait_repaired(&cluster, node, opts, began).await;
+    testbed.cluster.destroy(victim)?;
+    let (began, limit) = (Instant::now(), Duration::from_secs(opts.grace + opts.within));
+    until(&format!("n{node} is replaced"), limit, async || {
+        let left = unrepaired(&testbed.shard_map().await?, node);
+        if left == 0 {
+            return Ok(());
+        }
+        let all = testbed.cluster.client().admin().operations().await;
+        let all = all.map_err(|error| error.to_string())?.operations;
+        let repair = all.iter().find(|known| known.kind == OperationKind::Repair);
+        Err(format!("{left} shards are left; {:?}", repair.map(moves::line)))
+    })
+    .await?;
+    let (took, grace) = (began.elapsed(), opts.grace);
+    testbed.say(&format!("ok: repaired after {took:.1?}, with a grace period of {grace} s"));
     load.enter("after");
-    if let Ok(took) = took {
-        let behind = took.saturating_sub(opts.grace()).as_secs_f64();
-        println!(
-            "every shard has {} voters again after {:.1} s, {behind:.1} s after the grace period",
-            map.voters_wanted,
-            took.as_secs_f64()
-        );
-        tokio::time::sleep(WARM_UP).await;
-    }
-    let report = load.stop().await?;
-    report.print_phases(3);
-    let settled = moves::settle(&client).await.map(drop);
-    let healthy = watch.check(&cluster).await?;
-    let (lost, wrong) = (&report.lost, report.wrong());
-    println!("{} acknowledged writes lost, {wrong} wrong answers", lost.len());
-    lost.iter().take(10).for_each(|line| println!("  {line}"));
-    took?;
-    settled?;
-    Ok(conclude(lost.is_empty() && wrong == 0 && healthy))
+    sleep(WARM_UP).await;
+    Ok(())
 }
 
-fn voters_on(map: &ClusterMap, node: NodeId) -> usize {
-    let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-    replicas.filter(|replica| replica.voter && replica.node == node).count()
-}
-
-/// Counts the shards that have too few voters on the remaining nodes.
-fn under_replicated(map: &ClusterMap, lost: NodeId) -> usize {
-    let voters = |replicas: &[coracle_client::topology::Replica]| {
-        replicas.iter().filter(|replica| replica.voter && replica.node != lost).count()
+/// Counts the shards that have a voter on the lost node, or too few voters.
+fn unrepaired(map: &ClusterMap, lost: NodeId) -> usize {
+    let is_unrepaired = |shard: &&Shard| {
+        let mut voters = shard.replicas.iter().filter(|replica| replica.voter);
+        voters.clone().count() < map.voters_wanted || voters.any(|voter| voter.node == lost)
     };
-    map.shards.iter().filter(|shard| voters(&shard.replicas) < map.voters_wanted).count()
-}
-
-/// Waits until `node` has no voters in the shard map and all shards are fully replicated. Prints
-/// progress.
-async fn wait_repaired(
-    cluster: &Cluster,
-    node: NodeId,
-    opts: &Options,
-    began: Instant,
-) -> Result<Duration, String> {
-    let admin = cluster.client().admin();
-    let mut printed = began;
-    loop {
-        let map = admin.map().await;
-        let operations = admin.operations().await;
-        if let Ok(map) = &map
-            && under_replicated(map, node) == 0
-            && voters_on(map, node) == 0
-        {
-            return Ok(began.elapsed());
-        }
-        if printed.elapsed() >= PROGRESS {
-            printed = Instant::now();
-            let left = map.as_ref().map_or(0, |map| under_replicated(map, node));
-            let repairs = operations.iter().flat_map(|all| &all.operations);
-            let repair = repairs.into_iter().find(|known| known.kind == OperationKind::Repair);
-            let repair = repair.map_or("no repair yet".to_owned(), moves::line);
-            let at = began.elapsed().as_secs_f64();
-            println!("{at:>5.0} s: {left} shards lack a voter; {repair}");
-        }
-        if began.elapsed() >= opts.grace() + Duration::from_secs(opts.within) {
-            return Err(format!("n{node} was not replaced in time"));
-        }
-        tokio::time::sleep(POLL).await;
-    }
+    map.shards.iter().filter(is_unrepaired).count()
 }

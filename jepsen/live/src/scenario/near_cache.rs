@@ -5,7 +5,6 @@
 //! every rule, so the history stays small at millions of reads.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::{Client, Keyspace};
@@ -17,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::process::{Cluster, Setup};
-use crate::testbed::block_on;
+use crate::testbed::Testbed;
+use crate::testbed::servers::Servers;
 
 const NODES: usize = 3;
 /// Reading clients, each with its own cache. They are numbered from 1; the writer is 0.
@@ -35,8 +35,6 @@ const UNDISTURBED: Duration = Duration::from_secs(10);
 const FAULT: Duration = Duration::from_secs(4);
 /// Lowest hit rate of a phase. Below it the bound would hold only because little is cached.
 const HIT_PERCENT_MIN: f64 = 90.0;
-/// Maximum violations printed.
-const REPORTED_MAX: usize = 10;
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -44,28 +42,22 @@ pub struct Options {
     /// Number of faults; six kill and pause each node once
     #[arg(long, value_name = "N", default_value_t = 6)]
     pub faults: usize,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
-/// Runs the test; returns each check with its result.
-pub fn run(options: &Options) -> Result<Vec<(bool, String)>, String> {
-    block_on(async {
-        let program = options.program.clone();
-        let setup = Setup { program, nodes: NODES, shards: 6, ..Setup::default() };
-        let mut cluster = Cluster::start_with(setup).await?;
-        let mut checks = phase(&mut cluster, "undisturbed", 0).await?;
-        checks.extend(phase(&mut cluster, "killed and paused", options.faults).await?);
-        Ok(checks)
+/// Runs the test, prints the results, and returns whether it passed.
+pub fn run(options: &Options) -> Result<bool, String> {
+    let setup = Setup { nodes: NODES, shards: 6, ..Setup::default() };
+    options.servers.run("near-cache", setup, async |testbed| {
+        phase(testbed, "undisturbed", 0).await?;
+        phase(testbed, "killed and paused", options.faults).await
     })
 }
 
-async fn phase(
-    cluster: &mut Cluster,
-    name: &str,
-    faults: usize,
-) -> Result<Vec<(bool, String)>, String> {
+async fn phase(testbed: &mut Testbed, name: &str, faults: usize) -> Result<(), String> {
+    let cluster = &mut testbed.cluster;
     let (stop, stopped) = watch::channel(false);
     let (began, calls) = (Instant::now(), Calls::since(Instant::now()));
     let (mut clients, mut readers) = (Vec::new(), Vec::new());
@@ -92,19 +84,13 @@ async fn phase(
     let hits: u64 = clients.iter().map(|client| client.cache_stats().hits).sum();
     let hit_percent = 100.0 * hits as f64 / answered.max(1) as f64;
     let verdict = caches::check(&history);
-    verdict.violations.iter().take(REPORTED_MAX).for_each(|violation| println!("  {violation}"));
     let (rate, age_ms) = (answered as f64 / seconds, verdict.age_us_max / 1_000);
-    println!("{name}: {rate:.0} reads a second, {failed} failed, beside {writes} writes");
-    Ok(vec![
-        (
-            hit_percent >= HIT_PERCENT_MIN && writes > 0,
-            format!("{name}: {hit_percent:.3} % hits, at least {HIT_PERCENT_MIN}"),
-        ),
-        (
-            verdict.violations.is_empty(),
-            format!("{name}: the oldest answer was {age_ms} ms old, with a bound of {BOUND:?}"),
-        ),
-    ])
+    testbed.say(&format!("{name}: {rate:.0} reads a second, {failed} failed, {writes} writes"));
+    let claim = format!("{name}: {hit_percent:.3} % hits, at least {HIT_PERCENT_MIN}");
+    testbed.require(&claim, hit_percent >= HIT_PERCENT_MIN && writes > 0);
+    let claim = format!("{name}: the oldest answer was {age_ms} ms old, with a bound of {BOUND:?}");
+    testbed.check(&claim, &Vec::from_iter(verdict.violations.iter().map(ToString::to_string)));
+    Ok(())
 }
 
 /// Kills and pauses nodes alternately, one at a time.

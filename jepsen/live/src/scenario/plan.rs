@@ -3,27 +3,21 @@
 //!
 //! The bytes sent come from the servers' `coracle_snapshot_sent_bytes_total`.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_client::admin::{Control, NewKeyspace, OperationState, Plan as Moves};
-use coracle_client::{Client, ErrorKind};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::Instant;
+use coracle_client::ErrorKind;
+use coracle_client::admin::{Control, NewKeyspace, OperationState, Plan};
 
-use crate::cluster::process::{Cluster, Setup};
-use crate::testbed::moves::{self, SNAPSHOT_BYTES, TIMEOUT};
+use crate::cluster::process::Setup;
+use crate::testbed::Testbed;
+use crate::testbed::moves::{self, MapWatch, SNAPSHOT_BYTES};
 use crate::testbed::noise::noise;
-use crate::testbed::{block_on, conclude};
+use crate::testbed::servers::{SHORT_LOG, Servers, mib, put_all};
 
-/// Keeps the log short, so that a new replica needs a snapshot.
-const SETTINGS: &[&str] = &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
 /// Size of each value.
 const VALUE_BYTES: usize = 2_048;
-/// Concurrent writes.
-const IN_FLIGHT: usize = 32;
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(200);
+/// Size of the values that push old entries out of the log. Small, because the plan counts them.
+const FILLER_BYTES: usize = 8 << 10;
 /// Wait for current shard sizes, which are collected from the leaders every ten seconds.
 const SIZE_REFRESH: Duration = Duration::from_secs(12);
 
@@ -45,109 +39,62 @@ pub struct Options {
     /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Options) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    let settings = SHORT_LOG.map(str::to_owned).to_vec();
+    let setup = Setup { nodes: 3, shards: opts.shards, settings, ..Setup::default() };
+    opts.servers.run("plan", setup, async |testbed| steps(opts, testbed).await)
 }
 
-async fn measure(plan: &Options) -> Result<bool, String> {
-    let cluster = Cluster::start_with(Setup {
-        program: plan.program.clone(),
-        nodes: 3,
-        shards: plan.shards,
-        settings: SETTINGS.iter().map(ToString::to_string).collect(),
-        ..Setup::default()
-    });
-    let mut cluster = cluster.await?;
-    let client = cluster.client().clone();
+async fn steps(opts: &Options, testbed: &mut Testbed) -> Result<(), String> {
+    let client = testbed.cluster.client().clone();
+    let admin = client.admin();
     moves::disable_balancer(&client).await?;
-    fill(&client, plan).await?;
-    purge_logs(&cluster, &client, plan.seed).await?;
-    println!("writes are paused from here on");
-    cluster.add().await?;
+    let bytes = opts.mib.unwrap_or(if opts.quick { 16 } else { 64 }) << 20;
+    let put = |it: u64| client.put(format!("p{it:09}"), noise(opts.seed ^ it << 16, VALUE_BYTES));
+    put_all((0..bytes / VALUE_BYTES as u64).map(put)).await?;
+    // A new replica then needs a snapshot.
+    testbed.outgrow_logs(FILLER_BYTES, |_| 1).await?;
+    testbed.say(&format!("{:.1} MiB are written, and writes are paused from here on", mib(bytes)));
+    testbed.cluster.add().await?;
+    let watch = MapWatch::start(&testbed.cluster)?;
     tokio::time::sleep(SIZE_REFRESH).await;
-    let mut passed = check_stale(&client).await?;
+
+    let stale = moves::wait_for_plan(&client).await?;
+    let made = admin.create_keyspace(NewKeyspace::new("later")).await;
+    made.map_err(|error| format!("a keyspace: {error}"))?;
+    require_refusal(testbed, &stale, "a plan for an older map").await?;
+
     let before = moves::placement(&moves::settle(&client).await?);
-    let estimate = moves::wait_for_plan(&client).await?;
-    print_plan(&estimate);
-    let sent = execute(&cluster, &estimate).await?;
-    passed &= compare("the plan", estimate.bytes, sent, plan.off_max);
-    passed &= check_refused(&client, &estimate, "an already executed plan").await?;
-    let map = moves::settle(&client).await?;
-    let has_changed = moves::placement(&map) != before;
-    passed &= report(has_changed, "the placement changed");
-    let sent_before = moves::metric_sum(&cluster, SNAPSHOT_BYTES).await?;
-    let undone = client.admin().control(None, Control::Undo).await;
-    let undone = undone.map_err(|error| format!("undo: {error}"))?;
-    let ended = moves::follow(&client, undone.id).await?;
-    let (_, back) = ended.bytes();
-    let sent = moves::metric_sum(&cluster, SNAPSHOT_BYTES).await?.saturating_sub(sent_before);
-    passed &= report(ended.state == OperationState::Done, "undo completes");
-    let map = moves::settle(&client).await?;
-    passed &= report(moves::placement(&map) == before, "undo restores the placement");
-    passed &= compare("the undo", back, sent, plan.off_max);
-    let left = moves::wait_no_orphans(&cluster, TIMEOUT / 5).await?;
-    left.iter().for_each(|line| println!("  {line}"));
-    passed &= report(left.is_empty(), "nothing is left over on any node");
-    Ok(conclude(passed))
+    let plan = moves::wait_for_plan(&client).await?;
+    print_plan(&plan);
+    let sent_before = moves::metric_sum(&testbed.cluster, SNAPSHOT_BYTES).await?;
+    let begun = admin.start_rebalance(&plan).await.map_err(|error| format!("apply: {error}"))?;
+    moves::done(&client, begun.id).await?;
+    let sent = moves::metric_sum(&testbed.cluster, SNAPSHOT_BYTES).await?;
+    compare(opts, testbed, "the plan", plan.bytes, sent.saturating_sub(sent_before));
+    require_refusal(testbed, &plan, "an already executed plan").await?;
+    let moved = moves::placement(&moves::settle(&client).await?);
+    testbed.require("the placement changed", moved != before);
+
+    let sent_before = moves::metric_sum(&testbed.cluster, SNAPSHOT_BYTES).await?;
+    let undo =
+        admin.control(None, Control::Undo).await.map_err(|error| format!("undo: {error}"))?;
+    let ended = moves::follow(&client, undo.id).await?;
+    let sent = moves::metric_sum(&testbed.cluster, SNAPSHOT_BYTES).await?;
+    testbed.require("undo completes", ended.state == OperationState::Done);
+    let restored = moves::placement(&moves::settle(&client).await?);
+    testbed.require("undo restores the placement", restored == before);
+    compare(opts, testbed, "the undo", ended.bytes().1, sent.saturating_sub(sent_before));
+    testbed.stop_map_watch(watch).await
 }
 
-fn report(holds: bool, what: &str) -> bool {
-    println!("{:>5}: {what}", if holds { "ok" } else { "WRONG" });
-    holds
-}
-
-fn mib(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
-}
-
-async fn fill(client: &Client, plan: &Options) -> Result<(), String> {
-    let bytes = plan.mib.unwrap_or(if plan.quick { 16 } else { 64 }) << 20;
-    let (began, count) = (Instant::now(), bytes / VALUE_BYTES as u64);
-    let puts = (0..count).map(|number| {
-        let value = noise(plan.seed ^ number << 16, VALUE_BYTES);
-        client.put(format!("p{number:09}"), value).timeout(WRITE_TIMEOUT).into_future()
-    });
-    let done = stream::iter(puts).buffer_unordered(IN_FLIGHT).try_for_each(|_| async { Ok(()) });
-    done.await.map_err(|error| format!("fill: {error}"))?;
-    println!("{count} keys, {:.1} MiB in {:.1} s", mib(bytes), began.elapsed().as_secs_f64());
-    Ok(())
-}
-
-/// Writes until every shard's first log entry is purged, so that a new replica needs a snapshot.
-async fn purge_logs(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), String> {
-    let began = Instant::now();
-    let mut round = 0;
-    loop {
-        let mut whole = 0;
-        for at in 0..cluster.len() {
-            let groups = cluster.status(at).await?.groups;
-            let holds = groups.iter().filter(|group| group.shard.0 != 0 && group.first_index <= 1);
-            whole += holds.count();
-        }
-        if whole == 0 {
-            return Ok(());
-        }
-        if began.elapsed() >= TIMEOUT {
-            return Err(format!("the logs of {whole} replicas were not purged"));
-        }
-        let puts = (0..64).map(|number| {
-            let value = noise(seed ^ round << 8 ^ number, 8 << 10);
-            client.put(format!("f{number}"), value).timeout(WRITE_TIMEOUT).into_future()
-        });
-        let done = stream::iter(puts).buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>().await;
-        done.map_err(|error| format!("fill the log: {error}"))?;
-        round += 1;
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-fn print_plan(plan: &Moves) {
+fn print_plan(plan: &Plan) {
     for node in &plan.nodes {
         println!(
             "    n{}: {} replicas, {:.1} MiB; then {} replicas, {:.1} MiB",
@@ -160,44 +107,24 @@ fn print_plan(plan: &Moves) {
     }
 }
 
-/// Executes a plan and returns the snapshot bytes sent for it.
-async fn execute(cluster: &Cluster, plan: &Moves) -> Result<u64, String> {
-    let client = cluster.client();
-    let before = moves::metric_sum(cluster, SNAPSHOT_BYTES).await?;
-    let begun = client.admin().start_rebalance(plan).await;
-    let begun = begun.map_err(|error| format!("apply: {error}"))?;
-    moves::done(client, begun.id).await?;
-    Ok(moves::metric_sum(cluster, SNAPSHOT_BYTES).await?.saturating_sub(before))
-}
-
-fn compare(what: &str, estimate: u64, sent: u64, off_max: f64) -> bool {
+fn compare(opts: &Options, testbed: &mut Testbed, what: &str, estimate: u64, sent: u64) {
     let off = (sent as f64 / estimate.max(1) as f64 - 1.0) * 100.0;
-    let line = format!(
-        "{what} estimated {:.2} MiB and sent {:.2} MiB: {off:+.1} %, limit {off_max} %",
-        mib(estimate),
-        mib(sent)
+    let (estimate, sent, max) = (mib(estimate), mib(sent), opts.off_max);
+    let claim = format!(
+        "{what} estimated {estimate:.2} MiB and sent {sent:.2}: {off:+.1} %, limit {max} %"
     );
-    report(off.abs() <= off_max, &line)
+    testbed.require(&claim, off.abs() <= max);
 }
 
-/// Checks that a plan is refused if the shard map changed after planning.
-async fn check_stale(client: &Client) -> Result<bool, String> {
-    let plan = moves::wait_for_plan(client).await?;
-    let made = client.admin().create_keyspace(NewKeyspace::new("later")).await;
-    made.map_err(|error| format!("a keyspace: {error}"))?;
-    check_refused(client, &plan, "a plan for an older map").await
-}
-
-async fn check_refused(client: &Client, plan: &Moves, what: &str) -> Result<bool, String> {
-    let before = client.admin().operations().await.map_err(|error| error.to_string())?;
-    let applied = client.admin().start_rebalance(plan).await;
-    let after = client.admin().operations().await.map_err(|error| error.to_string())?;
-    let nothing = before.operations.len() == after.operations.len();
-    Ok(match applied {
-        Err(error) if error.kind() == ErrorKind::Conflict && nothing => {
-            report(true, &format!("{what} is refused: {error}"))
-        }
-        Err(error) => report(false, &format!("{what} is refused incorrectly: {error}")),
-        Ok(begun) => report(false, &format!("{what} is accepted: operation {}", begun.id)),
-    })
+/// Requires that a plan is refused as a conflict, and starts no operation.
+async fn require_refusal(testbed: &mut Testbed, plan: &Plan, what: &str) -> Result<(), String> {
+    let client = testbed.cluster.client().clone();
+    let admin = client.admin();
+    let before = admin.operations().await.map_err(|error| error.to_string())?.operations.len();
+    let error = admin.start_rebalance(plan).await.err();
+    let after = admin.operations().await.map_err(|error| error.to_string())?.operations.len();
+    let is_conflict = error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Conflict);
+    let answer = error.map_or("it is accepted".to_owned(), |error| error.to_string());
+    testbed.require(&format!("{what} is refused: {answer}"), is_conflict && before == after);
+    Ok(())
 }

@@ -13,9 +13,10 @@ use coracle_client::{Client, Consistency};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::reads_setup::{LEADER, Options};
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
 use crate::cluster::quota::Quota;
+use crate::testbed::Testbed;
+use crate::testbed::servers::{Servers, put_all};
 
 /// CPU quota per server, in cores.
 const SHARE: f64 = 0.25;
@@ -34,33 +35,35 @@ const WARM: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the comparison, prints it, and returns whether the required ratio is reached.
-pub(super) async fn compare(opts: &Options) -> Result<bool, String> {
-    let setup = Setup { program: opts.program.clone(), nodes: 3, ..Setup::default() };
-    let cluster = Cluster::start_with(setup).await?;
+pub(super) fn run(servers: &Servers, rounds: u32, ratio_min: f64) -> Result<bool, String> {
+    if !rustix::process::geteuid().is_root() {
+        return Err("the comparison of throughput needs root: skip it with --rounds 0".to_owned());
+    }
+    let setup = Setup { nodes: 3, ..Setup::default() };
+    servers.run("reads", setup, async |testbed| {
+        let ratio = compare(testbed, rounds).await?;
+        let claim = format!("three replicas serve {ratio:.2} times as much, at least {ratio_min}");
+        testbed.require(&claim, ratio >= ratio_min);
+        Ok(())
+    })
+}
+
+async fn compare(testbed: &Testbed, rounds: u32) -> Result<f64, String> {
+    let cluster = &testbed.cluster;
     let spread = cluster.leaders().await;
-    cluster.lead_all(LEADER).await?;
-    let mut clients = Vec::new();
-    for _ in 0..CLIENTS {
-        let builder = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-rate");
-        clients.push(builder.connect_lazy().map_err(|error| error.to_string())?);
-    }
-    for key in 0..KEYS {
-        let put = clients[0].put(format!("rate-{key}"), "x".repeat(100)).timeout(TIMEOUT);
-        put.await.map_err(|error| format!("rate-{key}: {error}"))?;
-    }
+    cluster.lead_all(0).await?;
+    let clients = (0..CLIENTS).map(|_| testbed.new_client()).collect::<Result<Vec<_>, _>>()?;
+    put_all((0..KEYS).map(|key| clients[0].put(format!("rate-{key}"), "x".repeat(100)))).await?;
     let pids: Option<Vec<u32>> = (0..cluster.len()).map(|at| cluster.pid(at)).collect();
     let quota = Quota::limit(&pids.ok_or("a server is not running")?, SHARE)?;
-    println!("each server is limited to {SHARE} of a core; n{} leads all shards", LEADER + 1);
+    testbed.say(&format!("each server is limited to {SHARE} of a core; n1 leads all shards"));
     let (mut leader, mut all) = (Vec::new(), Vec::new());
-    for round in 1..=opts.rounds {
-        leader.push(rate(&clients, Consistency::Linearizable).await?);
-        all.push(rate(&clients, Consistency::Session).await?);
-        let last = |rates: &[f64]| rates.last().copied().unwrap_or_default();
-        println!(
-            "round {round}: linearizable at the leader {:.0}/s, session reads at three replicas {:.0}/s",
-            last(&leader),
-            last(&all)
-        );
+    for _ in 0..rounds {
+        let one = rate(&clients, Consistency::Linearizable).await?;
+        let three = rate(&clients, Consistency::Session).await?;
+        testbed.say(&format!("the leader: {one:.0}/s; session reads at all three: {three:.0}/s"));
+        leader.push(one);
+        all.push(three);
     }
     for (shard, leads) in spread {
         let to = cluster.status(leads.at).await?.node.id;
@@ -70,14 +73,9 @@ pub(super) async fn compare(opts: &Options) -> Result<bool, String> {
     let reference = rate(&clients, Consistency::Linearizable).await?;
     drop(quota);
     let (leader, all) = (median(leader), median(all));
-    let ratio = all / leader.max(f64::MIN_POSITIVE);
-    println!(
-        "medians: the leader alone {leader:.0}/s, three replicas {all:.0}/s: {ratio:.2} times"
-    );
-    println!(
-        "for reference, linearizable with leaderships spread over the nodes: {reference:.0}/s"
-    );
-    Ok(ratio >= opts.ratio_min)
+    println!("medians: the leader alone {leader:.0}/s, three replicas {all:.0}/s");
+    println!("for reference, linearizable with spread leaderships: {reference:.0}/s");
+    Ok(all / leader.max(f64::MIN_POSITIVE))
 }
 
 /// Measures reads per second.

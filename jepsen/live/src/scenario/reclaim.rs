@@ -1,36 +1,33 @@
 //! Checks that unreadable data is reclaimed from disk, and that expired keys do not reappear after
-//! a compaction, a crash of all nodes, a failover or a snapshot. `reclaim_keys` defines the keys
-//! and the expected results.
+//! a compaction, a crash of all nodes, a failover or a snapshot. Some keys have a TTL; the
+//! others are overwritten many times.
 //!
 //! After each step, the test reads all keys in three ways: linearizably, in one session that spans
 //! all steps, and by a scan.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_client::admin::NewKeyspace;
-use coracle_client::{Client, Keyspace, ShardId};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::Instant;
+use coracle_client::{Consistency, Entry, Keyspace, ShardId};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::reclaim_keys::{CheckResult, Keys};
-use crate::cluster::process::{Cluster, Setup};
-use crate::cluster::proxy;
+use crate::cluster::process::Setup;
+use crate::testbed::Testbed;
+use crate::testbed::contents::{self, Allowed, Contents, Stored};
 use crate::testbed::disk_usage::bytes_under;
 use crate::testbed::noise::noise;
-use crate::testbed::{block_on, conclude};
+use crate::testbed::servers::{SHORT_LOG, Servers, mib, put_all};
 
 const KEYSPACE: &str = "reclaim";
+const NODES: usize = 3;
+const VALUE_BYTES: usize = 1_024;
 
-/// Keeps the log short, so that a follower that is down for a few seconds needs a snapshot.
-const SETTINGS: &[&str] = &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
+/// Number of writes to each permanent key. All their versions take as much space as the expiring
+/// keys.
+const ROUNDS: u32 = 20;
 
-/// Concurrent writes.
-const IN_FLIGHT: usize = 128;
-
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Margin after the TTL or the retention has passed. All nodes share this machine's clock, but a
 /// write's version is slightly later than its start.
@@ -53,7 +50,6 @@ const TICKS: u32 = 256;
 
 /// Size of the values written to push old entries out of the log.
 const FILLER_BYTES: usize = 64 << 10;
-const FILLERS_PER_ROUND: u32 = 128;
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -80,313 +76,194 @@ pub struct Options {
     /// Random seed for values
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
-}
-
-impl Options {
-    fn ttl(&self) -> Duration {
-        Duration::from_secs(self.ttl)
-    }
-
-    fn history(&self) -> Duration {
-        Duration::from_secs(self.history)
-    }
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
-}
-
-/// State of a running test.
-struct ReclaimRun {
-    cluster: Cluster,
-    kv: Keyspace,
-    /// One session for all steps: a key that it saw as expired must stay expired.
-    session: Keyspace,
-    keys: Keys,
-    passed: bool,
-    /// The duration from which a scan may hold garbage, and the time until which one may do so.
-    slow_scan: Duration,
-    held_until: Instant,
-}
-
-async fn measure(opts: &Options) -> Result<bool, String> {
-    println!(
-        "seed {}: {} keys with TTL {:?}, {} overwritten {} times, history {:?}",
-        opts.seed,
-        opts.keys,
-        opts.ttl(),
-        Keys::kept_of(opts.keys),
-        Keys::ROUNDS,
-        opts.history()
-    );
-    let mut run = start(opts).await?;
-    let empty = run.disk()?;
-    run.load(opts.ttl()).await?;
-    let loaded = Instant::now();
-    compact_all(&run.cluster).await?;
-    let before = run.disk()?;
-    run.check("written, not yet expired", false).await?;
-    tokio::time::sleep_until(loaded + opts.ttl() + SLACK).await;
-    run.check("expired", true).await?;
-    // Expired keys stay readable at older versions until the retention has passed.
-    tokio::time::sleep_until(loaded + opts.ttl() + opts.history() + SLACK).await;
-    tokio::time::sleep_until(run.held_until).await;
-    let after = run.reclaim(empty, before, opts.left_max).await?;
-    run.check("compacted", true).await?;
-    run.crash_all().await?;
-    run.check("all nodes killed and restarted", true).await?;
-    for at in 0..run.cluster.len() {
-        run.fail_over(at).await?;
-        run.check(&format!("n{} killed, others lead", at + 1), true).await?;
-        run.cluster.restart(at)?;
-        run.cluster.wait_restarted(at).await?;
-    }
-    let shards = run.force_snapshots(opts.seed).await?;
-    run.lead_all(run.cluster.len() - 1).await?;
-    run.check(&format!("n3 leads, from snapshots of {shards} shards"), true).await?;
-    let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    println!(
-        "bytes on disk, all nodes: empty {:.1} MiB, before {:.1} MiB, after {:.1} MiB: {:.1} % left",
-        mib(empty),
-        mib(before),
-        mib(after),
-        left(empty, before, after)
-    );
-    Ok(conclude(run.passed))
-}
-
-/// Returns the remaining bytes as a percentage of those added to the empty cluster.
-fn left(empty: u64, before: u64, after: u64) -> f64 {
-    let added_bytes = before.saturating_sub(empty).max(1);
-    after.saturating_sub(empty) as f64 * 100.0 / added_bytes as f64
-}
-
-async fn start(opts: &Options) -> Result<ReclaimRun, String> {
-    let cluster = Cluster::start_with(Setup {
-        program: opts.program.clone(),
-        nodes: 3,
-        shards: opts.shards,
-        settings: SETTINGS.iter().map(ToString::to_string).collect(),
-        ..Setup::default()
-    });
-    let cluster = cluster.await?;
-    let history = Some(opts.history());
-    let new = NewKeyspace { history, ..NewKeyspace::new(KEYSPACE) };
-    let made = cluster.client().admin().create_keyspace(new).await;
-    made.map_err(|error| format!("keyspace {KEYSPACE}: {error}"))?;
-    let kv = cluster.client().keyspace(KEYSPACE);
-    let session = another_client(&cluster)?.keyspace(KEYSPACE);
-    let keys = Keys::new(opts.keys, opts.seed);
-    let slow_scan = SLOW_SCAN.min(opts.history() / 2).saturating_sub(Duration::from_secs(1));
-    Ok(ReclaimRun {
-        cluster,
-        kv,
-        session,
-        keys,
-        passed: true,
-        slow_scan,
-        held_until: Instant::now(),
+    let settings = SHORT_LOG.map(str::to_owned).to_vec();
+    let setup = Setup { nodes: NODES, shards: opts.shards, settings, ..Setup::default() };
+    opts.servers.run("reclaim", setup, async |testbed| {
+        let history = Some(Duration::from_secs(opts.history));
+        let new = NewKeyspace { history, ..NewKeyspace::new(KEYSPACE) };
+        let made = testbed.cluster.client().admin().create_keyspace(new).await;
+        made.map_err(|error| format!("keyspace {KEYSPACE}: {error}"))?;
+        let kv = testbed.cluster.client().keyspace(KEYSPACE);
+        let session =
+            testbed.new_client()?.keyspace(KEYSPACE).with_consistency(Consistency::Session);
+        let (allowed, held_until) = (Allowed::new(), Instant::now());
+        let mut run = ReclaimRun { opts, testbed, kv, session, allowed, held_until };
+        run.expire().await?;
+        run.disturb().await
     })
 }
 
-fn another_client(cluster: &Cluster) -> Result<Client, String> {
-    let builder = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-session");
-    let client = builder.connect_lazy().map_err(|error| error.to_string())?;
-    Ok(client.with_consistency(coracle_client::Consistency::Session))
+/// State of a running test.
+struct ReclaimRun<'a> {
+    opts: &'a Options,
+    testbed: &'a mut Testbed,
+    kv: Keyspace,
+    /// One session for all steps: a key that it saw as expired must stay expired.
+    session: Keyspace,
+    /// What each key must hold now.
+    allowed: Allowed,
+    /// The time until which a scan may hold garbage.
+    held_until: Instant,
 }
 
-impl ReclaimRun {
-    /// Writes all keys.
-    async fn load(&self, ttl: Duration) -> Result<(), String> {
-        let began = Instant::now();
-        let writes = self.keys.writes();
-        let count = writes.len();
-        for round in writes.chunk_by(|a, b| a.round == b.round) {
-            let puts = stream::iter(round).map(|write| {
-                let put = self.kv.put(write.key.clone(), self.keys.value(write));
-                let put = if write.expires { put.ttl(ttl) } else { put };
-                put.timeout(WRITE_TIMEOUT).into_future()
-            });
-            let done = puts.buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>().await;
-            done.map_err(|error| format!("load: {error}"))?;
+impl ReclaimRun<'_> {
+    /// Writes the keys, lets them expire, and reclaims their space.
+    async fn expire(&mut self) -> Result<(), String> {
+        let (keys, ttl) = (self.opts.keys, Duration::from_secs(self.opts.ttl));
+        let empty = self.disk()?;
+        for round in 0..ROUNDS {
+            self.write("kept", keys / ROUNDS, round, None).await?;
         }
-        println!("{count} writes in {:.1} s", began.elapsed().as_secs_f64());
-        Ok(())
+        // Write these last, so that none expires during the load.
+        self.write("expiring", keys, ROUNDS, Some(ttl)).await?;
+        let expired = Instant::now() + ttl + SLACK;
+        self.compact_all().await?;
+        let before = self.disk()?;
+        self.check("written, not yet expired").await?;
+        sleep_until(expired).await;
+        for (_, values) in self.allowed.iter_mut().filter(|(key, _)| key.starts_with("expiring")) {
+            *values = vec![None];
+        }
+        self.check("expired").await?;
+        // Expired keys stay readable at older versions until the retention has passed.
+        sleep_until(self.held_until.max(expired + Duration::from_secs(self.opts.history))).await;
+        self.reclaim(empty, before).await?;
+        self.check("compacted").await
     }
 
-    /// Reads all keys in every read mode and prints those that are unexpected or missing.
-    async fn check(&mut self, step: &str, expired: bool) -> Result<(), String> {
-        let began = Instant::now();
-        let mut finding = CheckResult::default();
-        for (how, kv) in [("linearizable", &self.kv), ("session", &self.session)] {
-            let failed = |error| format!("{step}, {how} reads: {error}");
-            for chunk in self.keys.all().chunks(1_000) {
-                let read = kv.multi_get(chunk.iter().cloned()).timeout(WRITE_TIMEOUT);
-                let found = read.await.map_err(failed)?;
-                let found = found.into_iter().map(|entry| entry.map(|entry| entry.value));
-                let found = chunk.iter().cloned().zip(found);
-                self.keys.check(how, found, expired, &mut finding);
-            }
+    /// Crashes all nodes, fails over from each, and lets one lead from snapshots.
+    async fn disturb(&mut self) -> Result<(), String> {
+        let cluster = &mut self.testbed.cluster;
+        (0..NODES).try_for_each(|at| cluster.kill(at))?;
+        (0..NODES).try_for_each(|at| cluster.restart(at))?;
+        for at in 0..NODES {
+            cluster.wait_restarted(at).await?;
         }
-        let scan_began = Instant::now();
-        let scanned = self.scan().await.map_err(|error| format!("{step}, a scan: {error}"))?;
-        if scan_began.elapsed() >= self.slow_scan {
+        self.check("all nodes killed and restarted").await?;
+        for at in 0..NODES {
+            let cluster = &mut self.testbed.cluster;
+            cluster.lead_all(at).await?;
+            let before = cluster.leaders().await;
+            cluster.kill(at)?;
+            cluster.wait_new_leaders(&before).await?;
+            self.check(&format!("n{} killed, others lead", at + 1)).await?;
+            self.testbed.cluster.restart(at)?;
+            self.testbed.cluster.wait_restarted(at).await?;
+        }
+        self.force_snapshots(NODES - 1).await?;
+        self.testbed.cluster.lead_all(NODES - 1).await?;
+        self.check(&format!("n{NODES} leads, from snapshots")).await
+    }
+
+    /// Writes `count` keys. The values are random, because compressible data would occupy no space
+    /// to reclaim.
+    async fn write(
+        &mut self,
+        prefix: &str,
+        count: u32,
+        round: u32,
+        ttl: Option<Duration>,
+    ) -> Result<(), String> {
+        let seed = self.opts.seed.rotate_left(17) ^ u64::from(round) << 32;
+        put_all((0..count).map(|number| {
+            let key = format!("{prefix}-{number:07}");
+            let value = noise(seed ^ u64::from(number), VALUE_BYTES);
+            self.allowed.insert(key.clone(), vec![Some(value.clone())]);
+            match ttl {
+                Some(ttl) => self.kv.put(key, value).ttl(ttl),
+                None => self.kv.put(key, value),
+            }
+        }))
+        .await
+    }
+
+    /// Reads all keys in every read mode. Each must hold what is allowed, and no other may exist.
+    async fn check(&mut self, step: &str) -> Result<(), String> {
+        let linearizable = self.get_all(&self.kv).await.map_err(|why| format!("{step}: {why}"))?;
+        let session = self.get_all(&self.session).await.map_err(|why| format!("{step}: {why}"))?;
+        let began = Instant::now();
+        let scanned = contents::scan(self.testbed.cluster.client(), KEYSPACE).await?;
+        let slow_scan = SLOW_SCAN.min(Duration::from_secs(self.opts.history) / 2);
+        if began.elapsed() + Duration::from_secs(1) >= slow_scan {
             self.held_until = Instant::now() + SCAN_HOLD;
         }
-        self.keys.check_scan(&scanned, expired, &mut finding);
-        let verdict = if finding.wrong.is_empty() { "ok" } else { "WRONG" };
-        println!(
-            "{verdict:>5}: {step}: {} reads, {} keys scanned, in {:.1} s",
-            finding.reads,
-            scanned.len(),
-            began.elapsed().as_secs_f64()
-        );
-        finding.wrong.iter().take(5).for_each(|line| println!("       {line}"));
-        self.passed &= finding.wrong.is_empty();
+        for (how, found) in
+            [("linearizable", linearizable), ("session", session), ("scan", scanned)]
+        {
+            let claim = format!("{step}: {how} finds the right {} keys", found.len());
+            self.testbed.check(&claim, &contents::disallowed(&self.allowed, &found));
+        }
         Ok(())
     }
 
-    async fn scan(&self) -> Result<BTreeMap<Bytes, Bytes>, coracle_client::Error> {
-        let found = self.kv.scan(..).stream();
-        found.map_ok(|entry| (entry.key, entry.value)).try_collect().await
+    async fn get_all(&self, kv: &Keyspace) -> Result<Contents, String> {
+        let (keys, mut found) = (Vec::from_iter(self.allowed.keys().cloned()), Contents::new());
+        for chunk in keys.chunks(1_000) {
+            let read = kv.multi_get(chunk.iter().cloned()).timeout(READ_TIMEOUT).await;
+            for (key, entry) in chunk.iter().zip(read.map_err(|error| error.to_string())?) {
+                let Some(Entry { value, version, expires_at_ms }) = entry else { continue };
+                found.insert(key.clone(), Stored { value, version: version.0, expires_at_ms });
+            }
+        }
+        Ok(found)
     }
 
-    /// Compacts until at most `left_max` percent remain.
-    async fn reclaim(&mut self, empty: u64, before: u64, left_max: f64) -> Result<u64, String> {
-        let deadline = Instant::now() + TIMEOUT;
+    /// Compacts until little enough remains of the bytes that were added to the empty cluster.
+    async fn reclaim(&mut self, empty: u64, before: u64) -> Result<(), String> {
+        let (deadline, max) = (Instant::now() + TIMEOUT, self.opts.left_max);
+        let added = mib(before.saturating_sub(empty).max(1));
         loop {
-            self.tick().await?;
-            if !compact_all(&self.cluster).await? {
-                println!("WRONG: the servers do not support manual compaction");
-                self.passed = false;
-                return self.disk();
+            let client = self.testbed.cluster.client();
+            put_all((0..TICKS).map(|tick| client.put(format!("tick-{tick}"), "now"))).await?;
+            self.compact_all().await?;
+            let left = mib(self.disk()?.saturating_sub(empty)) * 100.0 / added;
+            let line = format!("{left:.1} % of {added:.1} MiB are left on the nodes' disks");
+            if left <= max || Instant::now() >= deadline {
+                self.testbed.require(&format!("{line}, at most {max} %"), left <= max);
+                return Ok(());
             }
-            let after = self.disk()?;
-            let left = left(empty, before, after);
-            println!("compacted: {left:.1} % left");
-            if left <= left_max {
-                return Ok(after);
-            }
-            if Instant::now() >= deadline {
-                println!("WRONG: more than {left_max} % is left after {TIMEOUT:?}");
-                self.passed = false;
-                return Ok(after);
-            }
-            tokio::time::sleep(PAUSE).await;
+            self.testbed.say(&line);
+            sleep(PAUSE).await;
         }
     }
 
-    async fn tick(&self) -> Result<(), String> {
-        let client = self.cluster.client();
-        let puts = (0..TICKS).map(|tick| client.put(format!("tick-{tick}"), "now").into_future());
-        let done = stream::iter(puts).buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>().await;
-        done.map(drop).map_err(|error| format!("tick: {error}"))
+    /// Compacts every replica of every node in turn.
+    async fn compact_all(&self) -> Result<(), String> {
+        let (cluster, admin) = (&self.testbed.cluster, self.testbed.cluster.client().admin());
+        for at in 0..NODES {
+            for group in cluster.status(at).await?.groups {
+                let done = admin.compact_shard(cluster.address(at), group.shard).await;
+                done.map_err(|error| format!("compact shard {}: {error}", group.shard))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the disk usage of all nodes' shards.
     fn disk(&self) -> Result<u64, String> {
-        let dirs = (0..self.cluster.len()).map(|at| self.cluster.dir(at).join("shards"));
+        let dirs = (0..NODES).map(|at| self.testbed.cluster.dir(at).join("shards"));
         dirs.map(|dir| bytes_under(&dir).map_err(|error| format!("{}: {error}", dir.display())))
             .sum()
     }
 
-    async fn crash_all(&mut self) -> Result<(), String> {
-        let all = 0..self.cluster.len();
-        all.clone().try_for_each(|at| self.cluster.kill(at))?;
-        all.clone().try_for_each(|at| self.cluster.restart(at))?;
-        for at in all {
-            self.cluster.wait_restarted(at).await?;
-        }
-        Ok(())
+    /// Keeps a node down until the others have purged the entries that it needs.
+    async fn force_snapshots(&mut self, away: usize) -> Result<(), String> {
+        let testbed = &mut *self.testbed;
+        testbed.cluster.lead_all(0).await?;
+        let groups = testbed.cluster.status(away).await?.groups;
+        let had: BTreeMap<ShardId, u64> =
+            groups.iter().map(|it| (it.shard, it.last_index)).collect();
+        testbed.cluster.kill(away)?;
+        testbed.outgrow_logs(FILLER_BYTES, |shard| had.get(&shard).map_or(1, |it| it + 1)).await?;
+        testbed.cluster.restart(away)?;
+        testbed.cluster.wait_restarted(away).await?;
+        testbed.wait_applied(away, TIMEOUT).await
     }
-
-    /// Moves all leaderships to a node, kills it, and waits for new leaders.
-    async fn fail_over(&mut self, at: usize) -> Result<(), String> {
-        self.lead_all(at).await?;
-        let before = self.cluster.leaders().await;
-        self.cluster.kill(at)?;
-        self.cluster.wait_new_leaders(&before).await
-    }
-
-    async fn lead_all(&self, at: usize) -> Result<(), String> {
-        self.cluster.lead_all(at).await
-    }
-
-    /// Keeps the last node down until the others have purged the entries it needs. Returns the
-    /// number of shards that it then receives as snapshots.
-    async fn force_snapshots(&mut self, seed: u64) -> Result<usize, String> {
-        let away = self.cluster.len() - 1;
-        self.lead_all(0).await?;
-        let had = self.last_indexes(away).await?;
-        self.cluster.kill(away)?;
-        let deadline = Instant::now() + TIMEOUT;
-        let mut round = 0;
-        let shards = loop {
-            self.fill(seed, round).await?;
-            round += 1;
-            let groups = self.cluster.status(0).await?.groups;
-            let beyond = |shard: &ShardId, last: &u64| {
-                groups.iter().any(|group| group.shard == *shard && group.first_index > last + 1)
-            };
-            let count = had.iter().filter(|(shard, last)| beyond(shard, last)).count();
-            if count == had.len() {
-                break count;
-            }
-            if Instant::now() >= deadline {
-                println!("WRONG: the logs of {} shards were not purged", had.len() - count);
-                self.passed = false;
-                break count;
-            }
-        };
-        self.cluster.restart(away)?;
-        self.cluster.wait_restarted(away).await?;
-        let wanted = self.last_indexes(0).await?;
-        loop {
-            let groups = self.cluster.status(away).await?.groups;
-            let reached = |(shard, last): (&ShardId, &u64)| {
-                groups.iter().any(|group| group.shard == *shard && group.applied_index >= *last)
-            };
-            if wanted.iter().all(reached) {
-                return Ok(shards);
-            }
-            if Instant::now() >= deadline + TIMEOUT {
-                return Err(format!("n{} does not catch up: {groups:?}", away + 1));
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    }
-
-    /// Returns a node's last log index for each data shard.
-    async fn last_indexes(&self, at: usize) -> Result<BTreeMap<ShardId, u64>, String> {
-        let groups = self.cluster.status(at).await?.groups;
-        let groups = groups.iter().filter(|group| group.shard.0 != 0);
-        Ok(groups.map(|group| (group.shard, group.last_index)).collect())
-    }
-
-    /// Fills the log with large values under a few keys of another keyspace.
-    async fn fill(&self, seed: u64, round: u64) -> Result<(), String> {
-        let client = self.cluster.client();
-        let puts = (0..FILLERS_PER_ROUND).map(|number| {
-            let value = noise(seed ^ round << 32 ^ u64::from(number), FILLER_BYTES);
-            client.put(format!("fill-{number}"), value).timeout(WRITE_TIMEOUT).into_future()
-        });
-        let done = stream::iter(puts).buffer_unordered(16).try_collect::<Vec<_>>().await;
-        done.map(drop).map_err(|error| format!("fill the log: {error}"))
-    }
-}
-
-/// Compacts every replica of every node in turn. Returns false if the servers do not support this.
-async fn compact_all(cluster: &Cluster) -> Result<bool, String> {
-    for at in 0..cluster.len() {
-        for group in cluster.status(at).await?.groups {
-            if !proxy::compact(cluster.address(at), group.shard.0).await? {
-                return Ok(false);
-            }
-        }
-    }
-    Ok(true)
 }

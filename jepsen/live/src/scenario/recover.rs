@@ -1,22 +1,24 @@
 //! Loses two nodes under load, of three and of five, and checks what `coracle recover` keeps.
 
-mod ledger;
+mod load;
 mod readers;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::topology::Shard;
 use coracle_client::{Client, ClusterMap, ErrorKind, NodeId, ShardId, Version};
+use coracle_jepsen_check::ledger::{Ledger, Request, acks, contents, times};
 use futures_util::StreamExt;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
+use crate::testbed::servers::Servers;
 use crate::testbed::{Testbed, in_directory, moves, until};
-use ledger::{Held, Load};
+use load::Held;
 use readers::Readers;
 
 /// Enough shards that, of five nodes, two hold the majority of some but not of all.
@@ -37,9 +39,9 @@ pub struct Options {
     #[arg(long, value_name = "N,M", value_delimiter = ',', default_value = "3,5")]
     #[arg(value_parser = clap::value_parser!(u8).range(3..=9))]
     pub nodes: Vec<u8>,
-    /// Binary of the servers and the commands (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// What is lost.
@@ -63,12 +65,13 @@ pub fn run(opts: &Options) -> Result<bool, String> {
             if nodes == 3 {
                 settings.push(operator.storage_keys()?);
             }
+            settings.extend_from_slice(&opts.servers.set);
             let setup = Setup { nodes, shards: SHARDS, settings, ..Setup::default() };
             let mut testbed = Testbed::start(operator, setup, ()).await?;
             let steps = all_steps(&mut testbed).await;
             Ok(testbed.finish(steps))
         };
-        passed &= in_directory("recover", opts.program.clone(), None, scenario)?;
+        passed &= in_directory("recover", opts.servers.program.clone(), None, scenario)?;
     }
     Ok(passed)
 }
@@ -80,8 +83,9 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     let loss = Loss::choose(testbed, moves::settle(&client).await?).await?;
     let readers = Readers::start(testbed, &client).await?;
     let before = client.snapshot().await.map_err(|error| format!("snapshot: {error}"))?.version();
-    let load = Load::start(&client);
-    wait_for_puts(&client, &load).await?;
+    let ledger = Arc::new(Ledger::default());
+    let writers = load::start(&client, &ledger);
+    wait_for_puts(&client, &ledger).await?;
 
     testbed.operator.is_refused(&loss.command(), "still").await?;
     testbed.cluster.destroy(loss.processes[0])?;
@@ -90,16 +94,20 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     testbed.cluster.kill(loss.processes[1])?;
     let held = plan(testbed, &loss).await?;
     recover(testbed, &loss).await?;
-    wait_for_puts(&client, &load).await?;
+    wait_for_puts(&client, &ledger).await?;
     check_watch(testbed, &client, before).await;
     shut_out(testbed, loss.processes[1], loss.nodes[1]).await?;
     replace(testbed, &loss).await?;
 
-    let ledger = load.stop().await?;
-    let found = ledger::scan(&client).await?;
-    testbed.say(&format!("{} keys; {} acknowledged puts lost", found.len(), ledger.lost(&found)));
-    let claim = "every write that a survivor held remains, and none was applied twice";
-    testbed.check(claim, &ledger.judge(&held, &found));
+    writers.stop().await;
+    let found = contents::scan(&client, "default").await?;
+    let record = std::mem::take(&mut *ledger.record());
+    let missing = record.iter().filter(|(key, _)| !found.contains_key(*key));
+    let lost = missing.flat_map(|(_, writes)| acks(writes)).filter(|(it, _)| is_put(it)).count();
+    testbed.say(&format!("{} keys; {lost} acknowledged puts lost", found.len()));
+    let problems = contents::losses(&record, |_, write| load::owed(&held, write.ack()), &found);
+    testbed
+        .check("every write that a survivor held remains, and none was applied twice", &problems);
     readers.check(testbed, &client).await
 }
 
@@ -138,13 +146,22 @@ fn has_majority(shard: &Shard, lost: &[NodeId]) -> bool {
     voters(shard).filter(|node| !lost.contains(node)).count() * 2 > voters(shard).count()
 }
 
+fn is_put(write: &Request) -> bool {
+    write.effect.value().is_some()
+}
+
 /// Waits until each shard of the current map has acknowledged further puts.
-async fn wait_for_puts(client: &Client, load: &Load) -> Result<(), String> {
-    let before = load.acknowledged();
+async fn wait_for_puts(client: &Client, ledger: &Ledger) -> Result<(), String> {
+    let began = Instant::now();
+    let puts = |shard: u64| {
+        let record = ledger.record();
+        times::acks_since(&record, began)
+            .filter(|(it, ack)| ack.shard == shard && is_put(it))
+            .count()
+    };
     until("every shard takes writes", TIMEOUT, async || {
-        let (arcs, now) = (moves::arcs(client).await?, load.acknowledged());
-        let new = |shard: &ShardId| now.get(shard).unwrap_or(&0) - before.get(shard).unwrap_or(&0);
-        let quiet = arcs.keys().find(|shard| new(shard) < PUTS_MIN);
+        let arcs = moves::arcs(client).await?;
+        let quiet = arcs.keys().find(|shard| puts(shard.0) < PUTS_MIN);
         quiet.map_or(Ok(()), |shard| Err(format!("shard {shard} does not")))
     })
     .await

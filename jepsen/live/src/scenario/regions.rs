@@ -5,7 +5,7 @@
 //! Beside it run the workloads of watches, cached reads, transactions and locks. The commands and
 //! the released clients reach all nodes without a delay.
 
-mod testbed;
+mod extras;
 mod latency;
 mod upgrade;
 
@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::chaos::workloads::{self, StartContext};
 use crate::testbed::checked_load::CheckedLoad;
-use crate::testbed::{binary, in_directory, moves, until};
-use testbed::{BUCKET, REGIONS, TIMEOUT, Testbed, region_of};
+use crate::testbed::{Testbed, binary, in_directory, moves, until};
+use extras::{BUCKET, Links, REGIONS, TIMEOUT, region_of};
 
 const HOME: &str = REGIONS[0];
 const SECOND: &str = REGIONS[1];
@@ -64,7 +64,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
     let voters = if options.quick { 3 } else { 5 };
     let (program, dir) = (&options.program, options.dir.as_deref());
     let passed = in_directory("regions", program.clone(), dir, async |operator| {
-        let mut testbed = testbed::start(operator, round_trip, voters).await?;
+        let mut testbed = extras::start(operator, round_trip, voters).await?;
         let steps = run_under_load(&mut testbed, &old).await;
         Ok(testbed.finish(steps))
     })?;
@@ -75,7 +75,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
     })
 }
 
-async fn run_under_load(testbed: &mut Testbed, old: &[PathBuf]) -> Result<(), String> {
+async fn run_under_load(testbed: &mut Testbed<Links>, old: &[PathBuf]) -> Result<(), String> {
     latency::measure(testbed).await?;
     let (began, client) = (Instant::now(), testbed.client_in(SECOND)?);
     let (appends, mut workloads) = (Calls::since(began), workloads::all(began));
@@ -108,7 +108,7 @@ async fn run_under_load(testbed: &mut Testbed, old: &[PathBuf]) -> Result<(), St
 }
 
 async fn run_phases(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Links>,
     load: &CheckedLoad,
     old: &[PathBuf],
 ) -> Result<(), String> {
@@ -130,7 +130,7 @@ async fn run_phases(
     load.run_phase("rolling restart", restart_all(testbed)).await
 }
 
-async fn reshape(testbed: &Testbed) -> Result<(), String> {
+async fn reshape(testbed: &Testbed<Links>) -> Result<(), String> {
     let (client, first) = (testbed.cluster.client(), ShardId(1));
     let before = moves::arcs(client).await?;
     moves::halve(client, first).await?;
@@ -157,7 +157,7 @@ async fn reshape(testbed: &Testbed) -> Result<(), String> {
     moves::settle(client).await.map(drop)
 }
 
-async fn run_commands(testbed: &Testbed) -> Result<(), String> {
+async fn run_commands(testbed: &Testbed<Links>) -> Result<(), String> {
     let (operator, bucket) = (&testbed.operator, testbed.operator.file(BUCKET));
     operator.run("lock far -- true").await?;
     operator.run(&format!("backup create main --to {}", bucket.display())).await?;
@@ -166,7 +166,7 @@ async fn run_commands(testbed: &Testbed) -> Result<(), String> {
 }
 
 /// Checks that a distant cache has hits, for which its watch must keep up.
-async fn read_from_cache(testbed: &Testbed) -> Result<(), String> {
+async fn read_from_cache(testbed: &Testbed<Links>) -> Result<(), String> {
     let client = testbed.builder_in(THIRD).near_cache(1 << 20).connect().await;
     let client = client.map_err(|error| error.to_string())?;
     let bound = Duration::from_secs(1) + testbed.extras.round_trip * 8;
@@ -180,13 +180,17 @@ async fn read_from_cache(testbed: &Testbed) -> Result<(), String> {
     Ok(())
 }
 
-async fn set_home(testbed: &Testbed, order: [&str; 3]) -> Result<(), String> {
+async fn set_home(testbed: &Testbed<Links>, order: [&str; 3]) -> Result<(), String> {
     testbed.operator.run(&format!("ring set default --regions {} --yes", order.join(","))).await?;
     testbed.wait_for_leaders_in(order[0]).await
 }
 
 /// Writes, reads and scans with the command line of each release, which uses its client library.
-async fn use_old_clients(testbed: &Testbed, old: &[PathBuf], value: &str) -> Result<(), String> {
+async fn use_old_clients(
+    testbed: &Testbed<Links>,
+    old: &[PathBuf],
+    value: &str,
+) -> Result<(), String> {
     for (number, program) in old.iter().enumerate() {
         let mut operator = testbed.operator.clone();
         operator.program.clone_from(program);
@@ -197,21 +201,21 @@ async fn use_old_clients(testbed: &Testbed, old: &[PathBuf], value: &str) -> Res
     Ok(())
 }
 
-async fn kill_home(testbed: &mut Testbed) -> Result<(), String> {
+async fn kill_home(testbed: &mut Testbed<Links>) -> Result<(), String> {
     for at in testbed.nodes_in(HOME) {
         testbed.cluster.kill(at)?;
     }
     testbed.wait_for_leaders_in(SECOND).await
 }
 
-async fn restart_home(testbed: &mut Testbed) -> Result<(), String> {
+async fn restart_home(testbed: &mut Testbed<Links>) -> Result<(), String> {
     for at in testbed.nodes_in(HOME) {
         testbed.cluster.restart(at)?;
     }
     testbed.wait_for_leaders_in(HOME).await
 }
 
-async fn restart_all(testbed: &mut Testbed) -> Result<(), String> {
+async fn restart_all(testbed: &mut Testbed<Links>) -> Result<(), String> {
     for at in testbed.nodes_in(HOME) {
         moves::caught_up(&mut testbed.cluster, at).await?;
     }

@@ -3,19 +3,20 @@
 //!
 //! The command runs itself again in new namespaces, with its own loopback and `/etc/hosts`.
 
-mod balancer;
 mod pods;
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use coracle_client::Client;
 
+use crate::cluster::balancer::Balancer;
 use crate::cluster::process::server_binary;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 use crate::testbed::{block_on, conclude};
-use balancer::Balancer;
 use pods::{Child, NODES, Pods, until};
 
 /// Prepares the namespaces, then runs its arguments. `$0` is the hosts file.
@@ -25,6 +26,8 @@ const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/python");
 /// The program that makes the plain calls. The end-to-end tests use it too.
 const PLAIN_CALLS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../cli/tests/it/e2e/plain_calls.py");
+/// Delay before the balancer acts on a health check.
+const REACTION_TIME: Duration = Duration::from_secs(2);
 /// Maximum lines printed per kind of failure.
 const REPORTED_MAX: usize = 10;
 
@@ -97,10 +100,11 @@ fn succeed(command: &mut Command) -> Result<(), String> {
 }
 
 async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
-    let mut pods = Pods::new(server_binary(options.program.clone())?, dir, &options.stop_delay);
-    let balancer = Balancer::start(NODES).await?;
+    let program = server_binary(options.program.clone())?;
+    let mut pods = Pods::start(program, dir, &options.stop_delay).await?;
+    let balancer = Balancer::start(NODES, REACTION_TIME).await?;
     for pod in 0..NODES {
-        balancer.watch(pod, pods.start(pod, 0)?);
+        balancer.watch(pod, pods.backend(pod));
     }
     until("the cluster forms by itself", || balancer.is_complete()).await?;
     let seeds: Vec<String> = (0..NODES).map(|pod| format!("{}:7400", pods::name(pod))).collect();
@@ -115,8 +119,8 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
     for round in 1..=options.rounds {
         load.enter(&format!("round {round}"));
         for pod in 0..NODES {
-            pods.stop(pod).await?;
-            balancer.watch(pod, pods.start(pod, round)?);
+            pods.replace(pod, round).await?;
+            balancer.watch(pod, pods.backend(pod));
             until("the balancer uses the new address", || balancer.is_complete()).await?;
         }
     }
@@ -132,10 +136,11 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
 }
 
 /// Starts the plain calls, which continue until their standard input ends.
-fn start_plain_calls(python: &Path, address: &str, output: &Path) -> Result<Child, String> {
+fn start_plain_calls(python: &Path, address: SocketAddr, output: &Path) -> Result<Child, String> {
     let output = File::create(output).map_err(|error| format!("{}: {error}", output.display()))?;
     let mut command = Command::new(python);
-    command.args([PLAIN_CALLS, EXAMPLE, address]).env("PYTHONDONTWRITEBYTECODE", "1");
+    command.args([PLAIN_CALLS, EXAMPLE]).arg(address.to_string());
+    command.env("PYTHONDONTWRITEBYTECODE", "1");
     let child = command.stdin(Stdio::piped()).stdout(output).spawn();
     child.map(Child).map_err(|error| format!("{}: {error}", python.display()))
 }

@@ -9,18 +9,20 @@
 //! Measured with 1,000,000 keys and `--pause 20`: the client used 6 MiB, and each server at most 55
 //! MiB more than when idle.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use coracle_jepsen_check::checker::scans::ScanChecker;
+use coracle_jepsen_check::ledger::Writers;
 use tokio::time::Instant;
 
-use super::scan_load::{WriteLog, Writers};
+use super::scan_load::Load;
 use super::scan_reader::{Reader, ReaderOptions, ScanResult};
-use crate::cluster::process::{Cluster, Setup};
-use crate::testbed::block_on;
+use crate::cluster::process::Setup;
 use crate::testbed::memory::MemorySampler;
+use crate::testbed::servers::{self, Servers};
+use crate::testbed::{Testbed, block_on};
 
 /// Memory limits above the baseline, for the client and for each server.
 const CLIENT_BYTES_MAX: u64 = 32 << 20;
@@ -59,14 +61,16 @@ pub struct Options {
     /// Pause of the stalled reader in seconds; above the 60 s retention it needs a pin
     #[arg(long, value_name = "N", default_value_t = 90)]
     pub pause: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Runs all phases, prints the results, and returns whether they passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
+    let settings = vec![format!("storage.memory_budget={MEMORY_BUDGET}")];
+    let setup = Setup { nodes: opts.nodes, shards: opts.shards, settings, ..Setup::default() };
+    opts.servers.run("scan", setup, async |testbed| steps(testbed, opts).await)
 }
 
 /// Runs the scanning child process (see [`Reader`]).
@@ -78,31 +82,16 @@ pub fn read(config: &ReaderOptions) -> Result<bool, String> {
 /// to a scan. The write buffers of a restarted server still keep growing for longer.
 const MEMORY_BUDGET: &str = "96MiB";
 
-async fn measure(opts: &Options) -> Result<bool, String> {
-    let setup = Setup {
-        program: opts.program.clone(),
-        nodes: opts.nodes,
-        shards: opts.shards,
-        settings: vec![format!("storage.memory_budget={MEMORY_BUDGET}")],
-        ..Setup::default()
-    };
-    let mut test = ScanRun {
-        cluster: Cluster::start_with(setup).await?,
-        writes: WriteLog::new(opts.keys),
-        watch: MemorySampler::start(),
-        rate: opts.rate,
-        round: 0,
-        checks: Vec::new(),
-        idle: Vec::new(),
-    };
-    for at in 0..test.cluster.len() {
-        test.watch.set(at, test.cluster.pid(at));
+async fn steps(testbed: &mut Testbed, opts: &Options) -> Result<(), String> {
+    let (checker, watch) = (ScanChecker::new(Instant::now()), MemorySampler::start());
+    for at in 0..testbed.cluster.len() {
+        watch.set(at, testbed.cluster.pid(at));
     }
-    let began = Instant::now();
-    test.writes.fill(test.cluster.client()).await?;
-    let filled = began.elapsed().as_secs_f64();
-    println!("{} keys over {} shards, written in {filled:.0} s", opts.keys, opts.shards);
-    let seeds = test.cluster.addresses().join(",");
+    let load = Load::fill(testbed.cluster.client(), opts.keys).await?;
+    testbed.say(&format!("wrote {} keys over {} shards", opts.keys, opts.shards));
+    let seeds = testbed.cluster.addresses().join(",");
+    let mut test =
+        Scans { testbed, load, checker, watch, rate: opts.rate, round: 0, idle: Vec::new() };
     let config = ReaderOptions { seeds, ..ReaderOptions::default() };
     for warm_up in ["warm-up", "again"] {
         test.scan(warm_up, &config, 0).await?;
@@ -120,69 +109,65 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     }
     test.baseline(0).await?;
     test.scan("stalled reader", &ReaderOptions { stop_after, stop_ms, ..config }, 0).await?;
-    let (acknowledged, unknown) = test.writes.ledger().counts();
-    println!("{acknowledged} writes acknowledged, {unknown} of unknown outcome");
-    test.writes.failed().iter().take(10).for_each(|line| println!("  {line}"));
-    println!();
-    for (holds, point) in &test.checks {
-        println!("{}  {point}", if *holds { "PASS" } else { "FAIL" });
-    }
-    Ok(test.checks.iter().all(|(holds, _)| *holds))
+    let (acknowledged, failed) = (test.load.ledger.acknowledged(), test.load.ledger.failed());
+    test.testbed.say(&format!("{acknowledged} writes acknowledged, {} failed", failed.len()));
+    failed.iter().take(10).for_each(|line| println!("  {line}"));
+    Ok(())
 }
 
 /// State shared by all phases.
-struct ScanRun {
-    cluster: Cluster,
-    writes: Arc<WriteLog>,
+struct Scans<'a> {
+    testbed: &'a mut Testbed,
+    load: Load,
+    checker: ScanChecker,
     watch: MemorySampler,
     rate: u32,
     round: u64,
-    checks: Vec<(bool, String)>,
     /// Each server's peak memory in the baseline period.
     idle: Vec<u64>,
 }
 
-impl ScanRun {
+impl Scans<'_> {
     /// Measures baseline memory with writers and `kills` failovers, but no scan.
     async fn baseline(&mut self, kills: u32) -> Result<(), String> {
         let writers = self.writers();
         self.watch.take();
         tokio::time::sleep(IDLE).await;
         for kill in 0..kills {
-            self.fail_over(kill as usize % self.cluster.len()).await?;
+            self.fail_over(kill).await?;
             tokio::time::sleep(BETWEEN_KILLS).await;
         }
         writers.stop().await;
         self.idle = self.watch.take().into_values().collect();
         let idle = self.idle.iter().map(|bytes| mib(*bytes));
         let idle = idle.collect::<Vec<_>>().join(", ");
-        println!("idle servers, {kills} of them killed: {idle}");
+        self.testbed.say(&format!("idle servers, {kills} of them killed: {idle}"));
         Ok(())
     }
 
-    fn writers(&mut self) -> Writers {
+    fn writers(&mut self) -> Writers<u64> {
         self.round += 1;
-        Writers::start(&self.writes, self.cluster.client(), self.rate, self.round)
+        self.load.start(self.rate, self.round)
     }
 
     /// Runs and checks one scan during writes.
     async fn scan(&mut self, name: &str, config: &ReaderOptions, kills: u32) -> Result<(), String> {
-        let writers = self.writers();
+        let (writers, writing) = (self.writers(), Instant::now());
         let reader = Reader::start(config).await?;
         self.watch.take();
         let (began, seen) = (Instant::now(), Arc::new(AtomicUsize::new(0)));
-        let reading = tokio::spawn(reader.read(self.writes.now_us(), seen.clone()));
+        let reading = tokio::spawn(reader.read(self.checker.time_us(began), seen.clone()));
         let mut killed = 0;
         for kill in 0..kills {
             // Spread the kills over the scan, away from its end.
-            let due = self.writes.ledger().present() * (kill as usize + 1) / (kills as usize + 2);
+            let due = self.load.present() * (kill as usize + 1) / (kills as usize + 2);
             while seen.load(Ordering::Relaxed) < due && !reading.is_finished() {
                 tokio::time::sleep(POLL).await;
             }
             if reading.is_finished() {
                 break;
             }
-            self.fail_over(kill as usize % self.cluster.len()).await?;
+            self.fail_over(kill).await?;
             killed += 1;
         }
         let result = tokio::time::timeout(SCAN_MAX, reading).await;
@@ -190,18 +175,19 @@ impl ScanRun {
         let result = result.map_err(|error| error.to_string())??;
         let took = began.elapsed();
         let grown = self.watch.take();
-        let (sent, per_second) = writers.stop().await;
-        println!(
-            "{name}: {} keys at version {} in {:.1} s, {sent} concurrent writes \
-             ({per_second:.0} per second)",
+        let sent: u64 = writers.stop().await.into_iter().sum();
+        self.testbed.say(&format!(
+            "{name}: {} keys at version {} in {:.1} s, {sent} concurrent writes ({:.0} per second)",
             result.scan.entries.len(),
             result.scan.version,
-            took.as_secs_f64()
-        );
+            took.as_secs_f64(),
+            sent as f64 / writing.elapsed().as_secs_f64()
+        ));
         self.check(name, &result);
         if kills > 0 {
-            let point = format!("{name}: {killed} of {kills} servers killed during the scan");
-            self.checks.push((killed == kills, point));
+            let claim =
+                format!("{name}: all {kills} servers are killed during the scan ({killed})");
+            self.testbed.require(&claim, killed == kills);
         }
         if !self.idle.is_empty() {
             let above = |(at, most): (usize, u64)| most.saturating_sub(self.idle[at]);
@@ -209,46 +195,43 @@ impl ScanRun {
             let most = above.iter().copied().max().unwrap_or(0);
             let servers = above.into_iter().map(mib).collect::<Vec<_>>().join(", ");
             println!("  servers above idle: {servers}; client: {}", mib(result.grown_bytes));
-            self.checks.push(bound(name, "a server", most, SERVER_BYTES_MAX));
+            self.bound(name, "a server", most, SERVER_BYTES_MAX);
         }
-        self.checks.push(bound(name, "the client", result.grown_bytes, CLIENT_BYTES_MAX));
+        self.bound(name, "the client", result.grown_bytes, CLIENT_BYTES_MAX);
         Ok(())
     }
 
-    /// Kills a server and restarts it after a pause.
-    async fn fail_over(&mut self, at: usize) -> Result<(), String> {
-        self.cluster.kill(at)?;
+    /// Kills the server whose turn it is, and restarts it after a pause.
+    async fn fail_over(&mut self, turn: u32) -> Result<(), String> {
+        let cluster = &mut self.testbed.cluster;
+        let at = turn as usize % cluster.len();
+        cluster.kill(at)?;
         self.watch.set(at, None);
         tokio::time::sleep(DOWN).await;
-        self.cluster.restart(at)?;
-        self.watch.set(at, self.cluster.pid(at));
-        self.cluster.wait_restarted(at).await
+        cluster.restart(at)?;
+        self.watch.set(at, cluster.pid(at));
+        cluster.wait_restarted(at).await
     }
 
     fn check(&mut self, name: &str, result: &ScanResult) {
-        let verdict = self.writes.ledger().check_scan(&result.scan);
-        verdict.reported.iter().for_each(|line| println!("  {line}"));
-        result.unknown.iter().take(10).for_each(|line| println!("  unknown key: {line}"));
-        if let Some(why) = &result.error {
-            println!("  the scan ended early: {why}");
-        }
-        let holds = verdict.is_valid() && result.unknown.is_empty() && result.error.is_none();
-        let broken: Vec<String> =
-            verdict.violations.iter().map(|(rule, times)| format!("{rule} {times}")).collect();
-        let found = match (holds, broken.is_empty()) {
-            (true, _) => "exactly the keys of its version, in order".to_owned(),
-            (false, false) => broken.join(", "),
-            (false, true) => "the scan did not complete".to_owned(),
-        };
-        let expected = verdict.expected;
-        self.checks.push((holds, format!("{name}: {found} ({expected} expected)")));
+        let verdict = self.checker.check_scan(&self.load.ledger.record(), &result.scan);
+        let mut problems: Vec<String> =
+            result.error.iter().map(|why| format!("the scan ended early: {why}")).collect();
+        problems
+            .extend(verdict.violations.iter().map(|(rule, times)| format!("{rule}: {times} keys")));
+        problems.extend(verdict.reported);
+        problems.extend(result.unknown.iter().map(|line| format!("unknown key: {line}")));
+        let claim =
+            format!("{name}: exactly the {} keys of its version, in order", verdict.expected);
+        self.testbed.check(&claim, &problems);
+    }
+
+    fn bound(&mut self, name: &str, whose: &str, bytes: u64, most: u64) {
+        let claim = format!("{name}: {whose} {} above idle, at most {}", mib(bytes), mib(most));
+        self.testbed.require(&claim, bytes <= most);
     }
 }
 
-fn bound(name: &str, whose: &str, bytes: u64, most: u64) -> (bool, String) {
-    (bytes <= most, format!("{name}: {whose} {} above idle, at most {}", mib(bytes), mib(most)))
-}
-
 fn mib(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+    format!("{:.1} MiB", servers::mib(bytes))
 }

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use coracle_client::Client;
-use coracle_jepsen_check::checker::scans::{ObservedScan, ScanEntry};
+use coracle_jepsen_check::checker::scans::{ObservedScan, ScanEntry, key, number};
+use coracle_jepsen_check::ledger::fingerprint;
 use futures_util::TryStreamExt;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::Instant;
 
-use super::scan_load::{fingerprint, key, number};
 use crate::testbed::memory;
 
 /// Timeout per page; longer than several failovers.

@@ -6,7 +6,7 @@
 //! other violations fail it too, but the later steps still run.
 
 mod issuer;
-mod testbed;
+mod extras;
 mod migration;
 mod rotation;
 mod restart;
@@ -18,9 +18,9 @@ use std::path::PathBuf;
 
 use crate::cluster::operator::Operator;
 use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
-use crate::testbed::{binary, in_directory};
+use crate::testbed::{Testbed, binary, in_directory};
+use extras::{Extras, Stage, phase};
 use forgetting::Removed;
-use testbed::{Stage, Testbed, phase};
 
 /// Maximum number of lost writes that are printed.
 const LOST_MAX: usize = 20;
@@ -90,7 +90,7 @@ async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bo
     let LoadShape { keys, rate, deadline, .. } = shape;
     println!("{rate} requests/s on {keys} keys, deadline {deadline:?}");
     let stage = if opts.runs(Part::Migration) { Stage::Old } else { Stage::Secure };
-    let mut testbed = testbed::start(operator, from, stage).await?;
+    let mut testbed = extras::start(operator, from, stage).await?;
     let clients = match stage {
         Stage::Secure => testbed.secure_clients()?,
         _ => testbed.plain_clients()?,
@@ -112,7 +112,7 @@ async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bo
 /// Runs the selected parts as far as they need the load. Returns the values to be forgotten.
 async fn under_load(
     opts: &Options,
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     load: &CheckedLoad,
 ) -> Result<Option<Removed>, String> {
     if opts.runs(Part::Migration) {

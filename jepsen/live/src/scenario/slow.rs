@@ -7,24 +7,22 @@
 //! never a clock.
 
 mod faults;
-mod row;
 mod cases;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::PossibleValuesParser;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::case::{self, Case, Outcome, Report, Selection};
 use crate::cluster::operator::Operator;
-use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{conclude, in_directory};
-use cases::{CASES, Case, commit_batches};
+use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
+use crate::testbed::{binary, in_directory};
+use cases::{CASES, Slowness, Steps, commit_batches};
 use faults::Testbed;
-use row::Row;
 
 /// A load that a tenth of a core can serve, with a deadline of dozens of slow commits.
 const LOAD: LoadShape =
@@ -41,10 +39,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Options of the command.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Run only these cases
-    #[arg(long, value_name = "CASE", value_delimiter = ',')]
-    #[arg(value_parser = PossibleValuesParser::new(CASES.iter().map(|case| case.name)))]
-    pub only: Vec<String>,
+    /// The cases to run.
+    #[command(flatten)]
+    pub selection: Selection,
     /// Keep each slowness for a shorter time, and without --only skip the longest cases
     #[arg(long)]
     pub quick: bool,
@@ -67,37 +64,39 @@ struct Diagnoses {
 
 /// Runs the cases, prints their table, and returns whether all passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    let is_selected = |case: &&Case| match opts.only.is_empty() {
-        true => !(opts.quick && case.is_long),
-        false => opts.only.iter().any(|name| name == case.name),
-    };
-    let mut rows = Vec::new();
-    for case in CASES.iter().filter(is_selected) {
-        println!("\n{}: {}", case.name, case.about);
-        let mut row = Row { name: case.name, about: case.about, ..Row::default() };
-        let dir = opts.dir.as_ref().map(|dir| dir.join(case.name));
-        let passed =
-            in_directory("slow", opts.program.clone(), dir.as_deref(), async |mut operator| {
-                operator.timeout = Some(COMMAND_TIMEOUT);
-                let mut testbed = Testbed::with_faults(operator, case.settings).await?;
-                let steps =
-                    measure(&mut testbed, case, LASTS[usize::from(opts.quick)], &mut row).await;
-                let healed = testbed.heal().await;
-                Ok(testbed.finish(steps.and(healed)))
-            })?;
-        rows.push(Row { passed, ..row });
+    let selected = case::select(&Vec::from_iter(CASES), &opts.selection.only, opts.quick)?;
+    if opts.selection.list {
+        case::list(&selected);
+        return Ok(true);
     }
-    println!("\n{}", row::table(&rows));
-    Ok(conclude(rows.iter().all(|row| row.passed)))
+    let program = binary(opts.program.clone())?;
+    let Some(name) = &opts.selection.case else { return case::run_all(&selected, 1, &[]) };
+    let (case, mut report) = (case::find(&selected, name)?, Report::default());
+    let (dir, lasts) =
+        (opts.dir.as_ref().map(|dir| dir.join(name)), LASTS[usize::from(opts.quick)]);
+    report.figure("slowness", case.about);
+    let passed = in_directory("slow", Some(program), dir.as_deref(), async |mut operator| {
+        operator.timeout = Some(COMMAND_TIMEOUT);
+        let mut testbed = Testbed::with_faults(operator, case.steps.slowness.settings).await?;
+        let steps = measure(&mut testbed, case, lasts, &mut report).await;
+        let healed = testbed.heal().await;
+        Ok(testbed.finish(steps.and(healed)))
+    });
+    match passed {
+        Ok(true) => report.send(),
+        Ok(false) => Report { outcome: Outcome::Failed, ..report }.send(),
+        Err(why) => Report::not_tried(why).send(),
+    }
 }
 
-/// Runs a case under load, fills its row, and records its violations.
+/// Runs a case under load, and records its figures and its violations.
 async fn measure(
     testbed: &mut Testbed,
-    case: &Case,
+    case: &Case<Steps>,
     lasts: Duration,
-    row: &mut Row,
+    report: &mut Report,
 ) -> Result<(), String> {
+    let Slowness { cause, gap_max, .. } = case.steps.slowness;
     testbed.cluster.lead_all(0).await?;
     let terms = testbed.cluster.terms().await?;
     let load = CheckedLoad::start(testbed.cluster.client(), LOAD).await?;
@@ -105,36 +104,55 @@ async fn measure(
     let (sender, mut diagnoses) = watch::channel(Diagnoses::default());
     let mut doctor = JoinSet::new();
     doctor.spawn(keep_diagnosing(testbed.operator.clone(), sender));
-    let mut steps = (case.steps)(testbed).await;
+    let mut steps = (case.steps.run)(testbed).await;
     if steps.is_ok() {
         steps = commit_batches(testbed).await;
     }
     sleep(lasts).await;
-    let is_named = |said: &Diagnoses| {
-        case.cause.is_none_or(|cause| said.first.iter().any(|first| first == cause))
-    };
+    let is_named =
+        |said: &Diagnoses| cause.is_none_or(|cause| said.first.iter().any(|first| first == cause));
     // The verdict follows below.
     let _ = timeout(DIAGNOSIS_TIMEOUT, async { diagnoses.wait_for(is_named).await.is_ok() }).await;
-    let report = load.stop().await;
+    let loaded = load.stop().await;
     doctor.shutdown().await;
     let said = diagnoses.borrow().clone();
-    (row.doctor, row.replaced_after) = (said.first.join(", "), testbed.extras.replaced_after);
-    if let Some(cause) = case.cause {
+    if let Some(cause) = cause {
         testbed.require(&format!("doctor names {cause} first: {:?}", said.first), is_named(&said));
     }
     testbed.require("doctor blames no clock", !said.all.iter().any(|it| it == "clock_skew"));
-    let report = report.map_err(|why| format!("{why}; the steps: {steps:?}"))?;
-    report.print_phases(0);
-    let failed = row.count(&report);
+    let loaded = loaded.map_err(|why| format!("{why}; the steps: {steps:?}"))?;
+    loaded.print_phases(0);
+    let failed = count(&loaded, report);
+    let replaced = testbed.extras.replaced_after.map(|took| took.as_millis().to_string());
+    report.figure("replaced after (ms)", replaced.as_deref().unwrap_or("-"));
+    report.figure("`doctor`", said.first.join(", "));
     testbed.check("every request succeeds, or is refused with OVERLOADED", &failed);
-    let wrong = report.phases.iter().flat_map(|phase| &phase.wrong).chain(&report.lost);
+    let wrong = loaded.phases.iter().flat_map(|phase| &phase.wrong).chain(&loaded.lost);
     testbed.check("every answer is right", &wrong.cloned().collect::<Vec<_>>());
-    let claim = format!("writes pause for at most {:?}: {:.1?}", case.gap_max, row.gap);
-    testbed.require(&claim, row.gap <= case.gap_max);
+    let claim = format!("writes pause for at most {gap_max:?}: {:.1?}", loaded.write_gap);
+    testbed.require(&claim, loaded.write_gap <= gap_max);
     steps?;
     testbed.heal().await?;
-    row.terms = testbed.cluster.terms().await?.saturating_sub(terms);
+    // Both groups' leader changes, and their elections without a winner.
+    report.figure("new terms", testbed.cluster.terms().await?.saturating_sub(terms));
     Ok(())
+}
+
+/// Records the load's figures, and returns the failures that are no refusals.
+fn count(loaded: &LoadReport, report: &mut Report) -> Vec<String> {
+    let all = loaded.phases.iter().flat_map(|phase| &phase.failed);
+    let failed: Vec<String> = all.filter(|failure| !is_refusal(failure)).cloned().collect();
+    report.figure("succeeded", loaded.requests() - loaded.failed());
+    report.figure("refused", loaded.failed() - failed.len());
+    report.figure("failed", failed.len());
+    report.figure("no writes for (ms)", loaded.write_gap.as_millis());
+    failed
+}
+
+/// The first line of a failure has the error, and the others have its attempts.
+fn is_refusal(failure: &str) -> bool {
+    let error = failure.lines().next().unwrap_or_default();
+    error.contains("(OVERLOADED)") && !error.contains("may have been applied")
 }
 
 async fn keep_diagnosing(operator: Operator, said: watch::Sender<Diagnoses>) {
@@ -171,6 +189,13 @@ impl Diagnoses {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_request_that_was_not_applied_counts_as_refused() {
+        assert!(is_refusal("busy (OVERLOADED); the write was not applied, shard 1"));
+        assert!(!is_refusal("busy (OVERLOADED); the write may have been applied"));
+        assert!(!is_refusal("no leader (NO_QUORUM)\n      at 0.1 s: busy (OVERLOADED)"));
+    }
 
     #[test]
     fn a_consequence_is_listed_but_is_no_cause() {

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use coracle_client::testing::conformance::Handle;
 use coracle_client::{Builder, Client, Credentials, Error, ErrorKind, Event, Lock, Version};
+use coracle_jepsen_check::ledger::counters::{faults, time_lost};
+use coracle_jepsen_check::ledger::times::{check_progress, longest_pause};
+use coracle_jepsen_check::ledger::{Record, Request};
 use coracle_proto::v1::{ClusterRole, StandbyState};
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
@@ -18,9 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::testbed::driver::{Driver, Mode};
+use crate::testbed::servers::Servers;
 use crate::testbed::standby::begin_standby;
 use crate::testbed::{Testbed, binary, in_directory, until};
-use counters::{Counters, Outcomes};
+use counters::Counters;
 use old_client::OldClient;
 
 /// Nodes of each cluster.
@@ -44,9 +48,9 @@ const LOST_MAX: Duration = Duration::from_secs(5);
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Binary of the servers and the commands (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
     /// Binary of the previous release, whose client must follow both promotions too, and whose
     /// follower feeds the first standby
     #[arg(long, value_name = "FILE")]
@@ -75,10 +79,11 @@ struct Application {
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
     let old = opts.old.clone().map(|old| binary(Some(old))).transpose()?;
-    in_directory("standby", opts.program.clone(), None, async |mut operator: Operator| {
+    in_directory("standby", opts.servers.program.clone(), None, async |mut operator: Operator| {
         operator.timeout = Some(TIMEOUT);
         let buckets = operator.file("buckets").display().to_string();
-        let settings = vec![format!("backup.allow={buckets}")];
+        let mut settings = vec![format!("backup.allow={buckets}")];
+        settings.extend_from_slice(&opts.servers.set);
         // Both clusters share a CA, and for brevity a certificate, which has every role.
         let mut issuer = operator.clone();
         issuer.enter_folder("certs")?;
@@ -138,15 +143,18 @@ impl Application {
             both.endpoints.iter().map(|node| (node.clone(), node.clone())).collect();
         for mode in [Mode::PythonAsyncio, Mode::Node] {
             let driver = Driver::start_as(mode, &nodes, both.credentials.as_deref())?;
-            let handle = Handle::new(driver.subject()).with_timeout(Some(TIMEOUT));
+            let handle = Handle::new(driver.subject());
             self.counters.add_driver(mode.name(), &handle);
             self.drivers.push(driver);
         }
         wait_for_writes(&self.counters).await.map(drop)
     }
 
-    /// Reads the watch until it has passed all `versions`, and returns those that it skipped.
-    async fn unwatched(&mut self, mut versions: BTreeSet<Version>) -> Result<Vec<String>, String> {
+    /// Reads the watch until it has passed all known versions, and returns those that it skipped.
+    async fn unwatched(&mut self, record: &Record) -> Result<Vec<String>, String> {
+        let acks = record.values().flatten().filter_map(Request::ack);
+        let mut versions: BTreeSet<Version> =
+            acks.filter(|ack| ack.version != 0).map(|ack| Version(ack.version)).collect();
         let last = versions.last().copied();
         loop {
             match timeout(TIMEOUT, self.watch.recv()).await {
@@ -216,12 +224,12 @@ impl Testbed<West> {
         let is_retired = |state: &StandbyState| state.role() == ClusterRole::Retired;
         promote_twice(&west, &format!("{url} {options}"), &self.operator, is_retired).await?;
         follower.succeed().await?;
-        let outcomes = wait_for_writes(&app.counters).await?;
-        let pause = outcomes.longest_pause(began);
+        let record = wait_for_writes(&app.counters).await?;
+        let pause = longest_pause(&record, began);
         let claim = format!("switchover: writes paused for {pause:.1?}, at most {PAUSE_MAX:?}");
         self.require(&claim, pause <= PAUSE_MAX);
-        self.check("no write failed, was lost or was applied twice", &outcomes.faults(None));
-        let unwatched = app.unwatched(outcomes.versions()).await?;
+        self.check("no write failed, was lost or was applied twice", &faults(&record, None));
+        let unwatched = app.unwatched(&record).await?;
         self.check("the watch goes on, and misses no change", &unwatched);
         let rival = app.client.lock("lock", LOCK_TTL).try_acquire().await;
         self.require("the lock stays held", app.lock.is_held() && matches!(rival, Ok(None)));
@@ -248,13 +256,13 @@ impl Testbed<West> {
             |state: &StandbyState| state.record.as_ref().is_some_and(|it| it.decided_ms != 0);
         promote_twice(&east, &format!("{url} {options}"), &east, is_decided).await?;
         follower.succeed().await?;
-        let outcomes = wait_for_writes(&app.counters).await?;
-        let (lost, pause) = (outcomes.time_lost(killed), outcomes.longest_pause(killed));
+        let record = wait_for_writes(&app.counters).await?;
+        let (lost, pause) = (time_lost(&record, killed), longest_pause(&record, killed));
         self.say(&format!("failover: writes paused for {pause:.1?}"));
         let claim = format!("failover: {lost:.1?} of writes are lost, at most {LOST_MAX:?}");
         self.require(&claim, lost <= LOST_MAX);
         let claim = "only the last writes were lost, none was applied twice, and versions rise";
-        self.check(claim, &outcomes.faults(Some(killed)));
+        self.check(claim, &faults(&record, Some(killed)));
 
         let error = async {
             loop {
@@ -309,12 +317,12 @@ fn builder(operator: &Operator) -> Builder {
     }
 }
 
-/// Waits until each counter has been incremented from now on.
-async fn wait_for_writes(counters: &Counters) -> Result<Outcomes, String> {
+/// Waits until each counter has been incremented from now on, and returns the record until then.
+async fn wait_for_writes(counters: &Counters) -> Result<Record, String> {
     let since = Instant::now();
     until("every client writes to the primary", TIMEOUT, async || {
-        let outcomes = counters.outcomes();
-        outcomes.check_progress(since).map(|()| outcomes)
+        let record = counters.ledger.record();
+        check_progress(&record, since, since).map(|()| record.clone())
     })
     .await
 }

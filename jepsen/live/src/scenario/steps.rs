@@ -9,22 +9,23 @@
 //! The shard maps of all nodes are checked throughout. After each round, a node's `shards/`
 //! directory must hold exactly the replicas that the map assigns to it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
-use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationId};
+use coracle_client::admin::{BalancingChange, Control, OperationId};
 use coracle_client::{ClusterMap, ShardId};
 use coracle_storage_env::failpoint::Failpoint;
 use tokio::time::Instant;
 
 use super::steps_work::{RolePicker, Roles, Work, colocated_pair, outcome, works_at};
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
+use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 use crate::testbed::load::WriteLoad;
 use crate::testbed::moves::{self, MapWatch};
-use crate::testbed::{block_on, conclude};
+use crate::testbed::servers::Servers;
+use crate::testbed::{Testbed, conclude, until};
 
 /// Delay at each failpoint, during which the harness sees the log line and kills a node.
 const DELAY: Duration = Duration::from_millis(250);
@@ -41,6 +42,8 @@ const DOWNTIME: Duration = Duration::from_secs(1);
 const CLEANUP_MAX: Duration = Duration::from_secs(40);
 /// Pause between writes. One writer per shard keeps the moving replicas in use.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
+/// The checked load. A writer's next write would hide that a shard has lost the one before.
+const SHAPE: LoadShape = LoadShape { rate: 50, deadline: REACH_MAX, ..LoadShape::LIGHT };
 /// Maximum number of shards, including the meta group.
 const SHARDS_MAX: usize = 8;
 /// Maximum attempts to kill a leader in a joint configuration; each kill comes slightly later than
@@ -57,17 +60,9 @@ pub struct Options {
     /// Kill only the controller, not the source or the target
     #[arg(long)]
     pub quick: bool,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
-}
-
-impl Options {
-    /// Returns the roles to kill at each failpoint.
-    fn victims(&self) -> &'static [Victim] {
-        use Victim::{Controller, Source, Target};
-        if self.quick { &[Controller] } else { &[Controller, Source, Target] }
-    }
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Role of the node to kill.
@@ -83,10 +78,6 @@ enum Victim {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    block_on(measure(opts))
-}
-
-async fn measure(opts: &Options) -> Result<bool, String> {
     let points = Failpoint::CONTROLLER.into_iter();
     let asked = |point: &Failpoint| opts.point.is_empty() || opts.point.contains(&point.name());
     let points: Vec<Failpoint> = points.filter(asked).collect();
@@ -99,9 +90,15 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let cases = points.iter().flat_map(|point| works_at(*point).iter().map(|work| (*work, *point)));
     let (alone, others): (Vec<_>, Vec<_>) = cases.partition(|(work, _)| *work == Work::OnlyVoter);
     for (nodes, replicas, cases) in [(5, 3, others), (3, 1, alone)] {
-        if !cases.is_empty() {
-            passed &= rounds(opts, nodes, replicas, &cases, &mut reached).await?;
+        if cases.is_empty() {
+            continue;
         }
+        println!("{nodes} nodes, {replicas} voters a shard");
+        let settings = vec![format!("test.hold_steps={}ms", DELAY.as_millis())];
+        let setup = Setup { nodes, replicas, shards: 4, settings, ..Setup::default() };
+        passed &= opts.servers.run("steps", setup, async |testbed| {
+            rounds(opts, testbed, replicas as usize, &cases, &mut reached).await
+        })?;
     }
     println!("\nhits per failpoint:");
     for point in points {
@@ -114,152 +111,119 @@ async fn measure(opts: &Options) -> Result<bool, String> {
 }
 
 /// A cluster and the state of its rounds.
-struct StepsRun {
-    cluster: Cluster,
+struct StepsRun<'a> {
+    testbed: &'a mut Testbed,
     /// Read offset in each node's log.
     log_offsets: Vec<u64>,
     /// Hits per failpoint name, over all rounds.
-    reached: BTreeMap<String, u64>,
+    reached: &'a mut BTreeMap<String, u64>,
     /// Number of rounds so far; rotates the choice of shard.
     round: usize,
     replicas: usize,
 }
 
+/// An operation that has begun.
+struct Begun {
+    work: Work,
+    roles: Roles,
+    /// The settled shard map before it.
+    before: ClusterMap,
+    id: Option<OperationId>,
+}
+
 async fn rounds(
     opts: &Options,
-    nodes: usize,
-    replicas: u32,
+    testbed: &mut Testbed,
+    replicas: usize,
     cases: &[(Work, Failpoint)],
     reached: &mut BTreeMap<String, u64>,
-) -> Result<bool, String> {
-    let cluster = Cluster::start_with(Setup {
-        program: opts.program.clone(),
-        nodes,
-        replicas,
-        shards: 4,
-        settings: vec![format!("test.hold_steps={}ms", DELAY.as_millis())],
-        ..Setup::default()
-    });
-    let cluster = cluster.await?;
-    println!("{nodes} nodes, {replicas} voters a shard");
+) -> Result<(), String> {
+    use Victim::{Controller, Source, Target};
+    let victims: &[Victim] = if opts.quick { &[Controller] } else { &[Controller, Source, Target] };
+    let client = testbed.cluster.client().clone();
     // No pause between splits is needed: this test does not measure latency.
     let (automatic, split_pause) = (Some(false), Some(Duration::ZERO));
     let change = BalancingChange { automatic, split_pause, ..BalancingChange::default() };
-    moves::set_balancing(cluster.client(), change).await?;
-    let client = cluster.client().clone();
-    let load = WriteLoad::start(&client, 1, WRITE_PAUSE).await?;
-    let watch = MapWatch::start(&cluster)?;
-    let (log_offsets, replicas) = (vec![0; nodes], replicas as usize);
-    let mut test = StepsRun { cluster, log_offsets, reached: BTreeMap::new(), round: 0, replicas };
-    let mut passed = true;
-    for (work, point) in cases {
-        match work {
-            Work::JointConfig if test.reached.contains_key(&point.name()) => continue,
-            Work::JointConfig => passed &= test.kill_in_joint(*point).await?,
-            _ => {
-                for victim in opts.victims() {
-                    passed &= test.round(*work, *point, *victim).await?;
-                }
+    moves::set_balancing(&client, change).await?;
+    let writers = WriteLoad::start(&client, 1, WRITE_PAUSE).await?;
+    let watch = MapWatch::start(&testbed.cluster)?;
+    let steps = async move |testbed: &mut Testbed, load: &CheckedLoad| -> Result<(), String> {
+        load.enter("steps");
+        let log_offsets = vec![0; testbed.cluster.len()];
+        let mut run = StepsRun { testbed, log_offsets, reached, round: 0, replicas };
+        for (work, point) in cases {
+            if *work == Work::JointConfig {
+                run.kill_in_joint(*point).await?;
+                continue;
+            }
+            for victim in victims {
+                run.round(*work, *point, *victim).await?;
             }
         }
-    }
-    let ledger = load.stop().await;
-    let lost = ledger.lost(&client).await?;
-    let (checks, faults) = watch.stop().await?;
-    println!("{checks} maps checked, {} violations; {} writes lost", faults.len(), lost.len());
-    faults.iter().chain(&lost).take(20).for_each(|line| println!("  {line}"));
-    for (point, times) in test.reached {
-        *reached.entry(point).or_default() += times;
-    }
-    Ok(passed && lost.is_empty() && faults.is_empty())
+        Ok(())
+    };
+    testbed.beside_checked_load(client, SHAPE, steps).await?;
+    testbed.stop_write_load(writers).await?;
+    testbed.stop_map_watch(watch).await
 }
 
-impl StepsRun {
+impl StepsRun<'_> {
     /// Starts an operation, kills a node at the failpoint, and checks the outcome.
-    async fn round(
-        &mut self,
-        work: Work,
-        point: Failpoint,
-        victim: Victim,
-    ) -> Result<bool, String> {
-        self.round += 1;
-        let began = Instant::now();
-        let roles = self.prepare(work).await?;
-        let before = moves::settle(self.cluster.client()).await?;
-        self.poll_logs()?;
-        let id = self.begin(work, roles).await?;
-        let hit = self.wait_for(work, point, roles, id).await?;
+    async fn round(&mut self, work: Work, point: Failpoint, victim: Victim) -> Result<(), String> {
+        let begun = self.begin(work).await?;
         let at = match victim {
-            Victim::Controller => roles.controller,
-            Victim::Source => roles.source,
-            Victim::Target => roles.target,
+            Victim::Controller => begun.roles.controller,
+            Victim::Source => begun.roles.source,
+            Victim::Target => begun.roles.target,
         };
-        match hit {
-            true => self.inject(at).await?,
-            false => self.restart_all().await?,
+        let what = format!("{:<20} {victim:?} n{} killed", point.name(), at + 1);
+        if self.wait_for(&begun, point).await? {
+            self.inject(at).await?;
+        } else {
+            self.testbed.violation(format!("{} was not reached", point.name()));
+            self.restart_all().await?;
         }
-        let (ended, mut wrong) = self.check_outcome(work, roles, &before, id).await?;
-        if !hit {
-            wrong.push("the failpoint was not reached".to_owned());
-        }
-        println!(
-            "{:>5}: {:<20} {:<12} n{} killed, {}: {ended}; {:.1} s",
-            if wrong.is_empty() { "ok" } else { "WRONG" },
-            point.name(),
-            format!("{victim:?}").to_lowercase(),
-            at + 1,
-            roles.describe(work),
-            began.elapsed().as_secs_f64()
-        );
-        wrong.iter().for_each(|line| println!("         {line}"));
-        Ok(wrong.is_empty())
+        self.check_outcome(&begun, &what).await
     }
 
     /// Repeatedly kills a leader during a membership change, until it leaves a joint configuration
     /// that the cluster has to finish.
-    async fn kill_in_joint(&mut self, point: Failpoint) -> Result<bool, String> {
-        let mut good = true;
+    async fn kill_in_joint(&mut self, point: Failpoint) -> Result<(), String> {
         for turn in 0..JOINT_ATTEMPTS {
-            self.round += 1;
-            let roles = self.prepare(Work::JointConfig).await?;
-            let before = moves::settle(self.cluster.client()).await?;
-            self.poll_logs()?;
-            let id = self.begin(Work::JointConfig, roles).await?;
-            if !self.wait_for(Work::JointConfig, Failpoint::Promote, roles, id).await? {
-                return Ok(false);
+            if self.reached.contains_key(&point.name()) {
+                break;
             }
-            let leaders = self.cluster.leaders().await;
-            let leader = leaders.get(&roles.shard).ok_or("no leader")?.at;
+            let begun = self.begin(Work::JointConfig).await?;
+            if !self.wait_for(&begun, Failpoint::Promote).await? {
+                self.testbed.violation(format!("{} was not reached", Failpoint::Promote.name()));
+                break;
+            }
+            let leaders = self.testbed.cluster.leaders().await;
+            let leader = leaders.get(&begun.roles.shard).ok_or("no leader")?.at;
             tokio::time::sleep(DELAY.saturating_sub(POLL * 3) + JOINT_STEP * turn).await;
             self.inject(leader).await?;
-            let (ended, wrong) = self.check_outcome(Work::JointConfig, roles, &before, id).await?;
-            self.poll_logs()?;
-            good &= wrong.is_empty();
-            wrong.iter().for_each(|line| println!("         {line}"));
-            let found = self.reached.contains_key(&point.name());
-            if found || turn % 10 == 9 || !wrong.is_empty() {
-                println!(
-                    "{:>5}: {:<20} leader of shard {} killed, attempt {}: {ended}",
-                    if wrong.is_empty() { "ok" } else { "WRONG" },
-                    point.name(),
-                    roles.shard,
-                    turn + 1
-                );
-            }
-            if found {
-                return Ok(good);
-            }
+            let what = format!("{:<20} leader killed, attempt {}", point.name(), turn + 1);
+            self.check_outcome(&begun, &what).await?;
         }
-        Ok(good)
+        Ok(())
+    }
+
+    /// Begins the next round.
+    async fn begin(&mut self, work: Work) -> Result<Begun, String> {
+        self.round += 1;
+        let roles = self.prepare(work).await?;
+        let before = moves::settle(self.testbed.cluster.client()).await?;
+        self.poll_logs()?;
+        Ok(Begun { work, roles, before, id: self.request(work, roles).await? })
     }
 
     /// Prepares the cluster for the next round and chooses the participants.
     async fn prepare(&mut self, work: Work) -> Result<Roles, String> {
-        let client = self.cluster.client().clone();
+        let client = self.testbed.cluster.client().clone();
         let map = moves::settle(&client).await?;
         let mut ids = Vec::new();
-        for at in 0..self.cluster.len() {
-            ids.push(self.cluster.status(at).await?.node.id);
+        for at in 0..self.testbed.cluster.len() {
+            ids.push(self.testbed.cluster.status(at).await?.node.id);
         }
         let pair = match work.is_merge() {
             true => Some(self.neighbours(map, work).await?),
@@ -269,8 +233,8 @@ impl StepsRun {
             }
         };
         let map = moves::settle(&client).await?;
-        let leaders = self.cluster.leaders().await;
-        let controller = leaders.get(&ShardId(0)).ok_or("the meta group has no leader")?.at;
+        let controller = self.testbed.controller().await?;
+        let leaders = self.testbed.cluster.leaders().await;
         let picker = RolePicker { ids: &ids, leaders: &leaders, controller, round: self.round };
         match pair {
             Some((left, right)) => picker.for_merge(left, right),
@@ -282,7 +246,7 @@ impl StepsRun {
     /// Prepares two adjacent shards for a merge: on the same nodes, or on different nodes if the
     /// merge is to colocate them first.
     async fn neighbours(&self, map: ClusterMap, work: Work) -> Result<(ShardId, ShardId), String> {
-        let client = self.cluster.client();
+        let client = self.testbed.cluster.client();
         let mut pair = colocated_pair(&map, self.round);
         if pair.is_none() {
             let shards: Vec<ShardId> = moves::arcs(client).await?.into_keys().collect();
@@ -308,15 +272,15 @@ impl StepsRun {
             return Ok(());
         }
         match colocated_pair(&map, self.round) {
-            Some((left, right)) => moves::merge(self.cluster.client(), left, right).await,
+            Some((left, right)) => moves::merge(self.testbed.cluster.client(), left, right).await,
             None => Ok(()),
         }
     }
 
     /// Starts the operation. Takes its id from the records, because the response may be lost with
     /// the killed node.
-    async fn begin(&self, work: Work, roles: Roles) -> Result<Option<OperationId>, String> {
-        let admin = self.cluster.client().admin();
+    async fn request(&self, work: Work, roles: Roles) -> Result<Option<OperationId>, String> {
+        let admin = self.testbed.cluster.client().admin();
         if work == Work::ReadReplicas {
             let set = admin.set_read_replicas("", 1, false).await;
             set.map_err(|error| format!("read replicas: {error}"))?;
@@ -342,13 +306,8 @@ impl StepsRun {
     }
 
     /// Waits for a failpoint and returns whether it was reached.
-    async fn wait_for(
-        &mut self,
-        work: Work,
-        point: Failpoint,
-        roles: Roles,
-        id: Option<OperationId>,
-    ) -> Result<bool, String> {
+    async fn wait_for(&mut self, begun: &Begun, point: Failpoint) -> Result<bool, String> {
+        let Begun { work, roles, id, .. } = *begun;
         let began = Instant::now();
         let (mut cancelled, mut seen) = (false, Vec::new());
         let timeout = if work == Work::GiveUp { REACH_SLOW_MAX } else { REACH_MAX };
@@ -362,15 +321,17 @@ impl StepsRun {
                 return Ok(true);
             }
             let at = |name: Failpoint| relevant.clone().any(|(seen, _)| *seen == name.name());
-            let admin = self.cluster.client().admin();
+            let admin = self.testbed.cluster.client().admin();
             if !cancelled && work.cancelled_at().is_some_and(at) {
                 cancelled = true;
                 let cancel = admin.control(id, Control::Cancel).await;
                 cancel.map_err(|error| format!("cancel: {error}"))?;
             }
-            if work == Work::GiveUp && at(Failpoint::Made) && self.cluster.is_running(roles.target)
+            if work == Work::GiveUp
+                && at(Failpoint::Made)
+                && self.testbed.cluster.is_running(roles.target)
             {
-                self.cluster.kill(roles.target)?;
+                self.testbed.cluster.kill(roles.target)?;
             }
             tokio::time::sleep(POLL).await;
         }
@@ -379,82 +340,63 @@ impl StepsRun {
 
     /// Kills a node, waits, and restarts all nodes that are down.
     async fn inject(&mut self, at: usize) -> Result<(), String> {
-        self.cluster.kill(at)?;
+        self.testbed.cluster.kill(at)?;
         tokio::time::sleep(DOWNTIME).await;
         self.restart_all().await
     }
 
     /// Restarts all nodes that are down.
     async fn restart_all(&mut self) -> Result<(), String> {
-        let away = (0..self.cluster.len()).filter(|at| !self.cluster.is_running(*at));
+        let away =
+            (0..self.testbed.cluster.len()).filter(|at| !self.testbed.cluster.is_running(*at));
         for at in away.collect::<Vec<_>>() {
-            self.cluster.restart(at)?;
-            self.cluster.wait_restarted(at).await?;
+            self.testbed.cluster.restart(at)?;
+            self.testbed.cluster.wait_restarted(at).await?;
         }
         Ok(())
     }
 
-    /// Waits for the cluster to settle and checks it. Returns the outcome and the violations.
-    async fn check_outcome(
-        &mut self,
-        work: Work,
-        roles: Roles,
-        before: &ClusterMap,
-        id: Option<OperationId>,
-    ) -> Result<(String, Vec<String>), String> {
-        let client = self.cluster.client().clone();
+    /// Waits for the cluster to settle, and checks it.
+    async fn check_outcome(&mut self, begun: &Begun, what: &str) -> Result<(), String> {
+        let Begun { work, roles, id, .. } = *begun;
+        let what = format!("{what}, {}", roles.describe(work));
+        let client = self.testbed.cluster.client().clone();
         if work == Work::ReadReplicas {
             let set = client.admin().set_read_replicas("", 0, false).await;
             set.map_err(|error| format!("remove read replicas: {error}"))?;
-            self.no_learners().await?;
+            let are_gone = async || learners(&self.testbed.shard_map().await?).map_or(Ok(()), Err);
+            // The check below reports those that remain.
+            let _ = until("the read replicas are gone", CLEANUP_MAX, are_gone).await;
         }
-        let mut wrong = Vec::new();
-        let map = match moves::settle(&client).await {
-            Ok(map) => map,
-            Err(why) => return Ok(("stuck".to_owned(), vec![why])),
-        };
-        let (now, then) = (moves::placement(&map), moves::placement(before));
+        let map = moves::settle(&client).await.map_err(|why| format!("{what}: {why}"))?;
+        let (now, then) = (moves::placement(&map), moves::placement(&begun.before));
         let operation = match id {
             Some(id) => client.admin().operation(id).await.map_err(|error| error.to_string())?,
             None => None,
         };
-        let state = operation.as_ref().map(|operation| operation.state);
+        let (state, mut wrong) = (operation.as_ref().map(|operation| operation.state), Vec::new());
         let ended = outcome(work, roles, state, &then, &now).unwrap_or_else(|| {
             wrong.push(format!("{state:?}, voters before: {then:?}, after: {now:?}"));
-            "neither done nor undone"
+            "done or undone"
         });
         let short = now.values().filter(|voters| voters.len() != self.replicas).count();
         if short > 0 {
             wrong.push(format!("{short} shards do not have {} voters", self.replicas));
         }
         wrong.extend(learners(&map));
-        wrong.extend(moves::wait_no_orphans(&self.cluster, CLEANUP_MAX).await?);
+        wrong.extend(moves::wait_no_orphans(&self.testbed.cluster, CLEANUP_MAX).await?);
         self.poll_logs()?;
-        let message = operation.map(|known: ClusterOperation| known.message).unwrap_or_default();
-        Ok((
-            if message.is_empty() { ended.to_owned() } else { format!("{ended} ({message})") },
-            wrong,
-        ))
-    }
-
-    /// Waits until the shard map has no read replicas. A later check reports any that remain.
-    async fn no_learners(&self) -> Result<(), String> {
-        let began = Instant::now();
-        while began.elapsed() < CLEANUP_MAX {
-            let map = self.cluster.client().admin().map().await;
-            if learners(&map.map_err(|error| error.to_string())?).is_none() {
-                break;
-            }
-            tokio::time::sleep(POLL).await;
-        }
+        let message = operation.map(|known| known.message).filter(|message| !message.is_empty());
+        let message = message.map_or(String::new(), |message| format!(" ({message})"));
+        self.testbed.check(&format!("{what}: {ended}{message}"), &wrong);
         Ok(())
     }
 
     /// Returns the name and shard of each failpoint logged since the last call.
     fn poll_logs(&mut self) -> Result<Vec<(String, u64)>, String> {
         let mut found = Vec::new();
-        for at in 0..self.cluster.len() {
-            let path = self.cluster.log(at);
+        for at in 0..self.testbed.cluster.len() {
+            let path = self.testbed.cluster.log(at);
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
             let mut file = File::open(path).map_err(failed)?;
             file.seek(SeekFrom::Start(self.log_offsets[at])).map_err(failed)?;
@@ -488,9 +430,8 @@ fn parse_failpoint(line: &str) -> Option<(String, u64)> {
         let mut fields = fields.split_whitespace();
         fields.find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
     };
-    let names: BTreeSet<String> = Failpoint::CONTROLLER.iter().map(|point| point.name()).collect();
     let name = field("point")?.trim_matches('"').to_owned();
-    names.contains(&name).then_some(())?;
+    Failpoint::CONTROLLER.iter().find(|point| point.name() == name)?;
     Some((name, field("shard")?.parse().ok()?))
 }
 

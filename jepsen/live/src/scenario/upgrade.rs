@@ -6,7 +6,7 @@
 //! no replica at first, so that one can move between the releases, by a snapshot in each direction.
 //! A fifth, encrypted node joins while all others run the old release.
 
-mod testbed;
+mod extras;
 mod gates;
 mod plain_gets;
 
@@ -18,8 +18,8 @@ use coracle_client::{Client, Entry, Error, ShardId};
 use coracle_proto::formats;
 
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{binary, in_directory, moves, until};
-use testbed::{N1, N2, N3, N4, Release, TIMEOUT, Testbed};
+use crate::testbed::{Testbed, binary, in_directory, moves, until};
+use extras::{N1, N2, N3, N4, OldProgram, Release, TIMEOUT};
 
 /// A light load, with a deadline that debug servers meet.
 const SHAPE: LoadShape =
@@ -49,7 +49,7 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<bool, String> {
     let old = binary(Some(options.old.clone()))?;
     in_directory("upgrade", options.program.clone(), options.dir.as_deref(), async |operator| {
-        let mut testbed = testbed::start(operator, old).await?;
+        let mut testbed = extras::start(operator, old).await?;
         let load = CheckedLoad::start(testbed.cluster.client(), SHAPE).await?;
         let steps = run_phases(&mut testbed, &load).await;
         testbed.stop_load(load).await;
@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
     })
 }
 
-async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+async fn run_phases(testbed: &mut Testbed<OldProgram>, load: &CheckedLoad) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
     let shard = load.run_phase("old release", split(&client, ShardId(1))).await?;
     // 0.1.0 does not know this call.
@@ -89,7 +89,11 @@ async fn split(client: &Client, shard: ShardId) -> Result<ShardId, String> {
 
 /// Upgrades all nodes. Meanwhile the leaderships move between the releases in both directions, and
 /// an old leader sends a snapshot to a new node. `active` is the cluster's active version.
-async fn roll_forward(testbed: &mut Testbed, shard: ShardId, active: u32) -> Result<(), String> {
+async fn roll_forward(
+    testbed: &mut Testbed<OldProgram>,
+    shard: ShardId,
+    active: u32,
+) -> Result<(), String> {
     let refuses_watches = active < formats::CHANGE_LOG;
     testbed.roll(&[N3], Release::New).await?;
     testbed.transfer_both_ways(shard, N1, N3).await?;
@@ -113,7 +117,7 @@ async fn roll_forward(testbed: &mut Testbed, shard: ShardId, active: u32) -> Res
 /// Has the new release write a keyspace, TTLs and a split, and recover from a kill. Returns the
 /// split's child and the entry with the long TTL.
 async fn use_new_release(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<OldProgram>,
     shard: ShardId,
 ) -> Result<(ShardId, Entry), String> {
     let client = testbed.cluster.client().clone();
@@ -132,7 +136,7 @@ async fn use_new_release(
 
 /// Downgrades all nodes. Meanwhile a new leader sends a snapshot to an old node, and the leadership
 /// moves between the two.
-async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+async fn roll_back(testbed: &mut Testbed<OldProgram>, shard: ShardId) -> Result<(), String> {
     testbed.roll(&[N1], Release::Old).await?;
     testbed.move_replica(shard, N4, N1).await?;
     testbed.transfer_both_ways(shard, N2, N1).await?;
@@ -143,7 +147,10 @@ async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> 
 }
 
 /// Gives a new, encrypted node in the zone of n2 a snapshot of the old release, and lets it lead.
-async fn add_encrypted_node(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+async fn add_encrypted_node(
+    testbed: &mut Testbed<OldProgram>,
+    shard: ShardId,
+) -> Result<(), String> {
     let flags = vec![format!("--set={}", testbed.operator.storage_keys()?)];
     let at = testbed.cluster.add_as(&testbed.operator.program, flags).await?;
     testbed.move_replica(shard, N2, at).await?;
@@ -163,7 +170,7 @@ async fn check_expiring(client: &Client, kept: &Entry) -> Result<(), String> {
     .await
 }
 
-async fn refuse_old_release(testbed: &mut Testbed) -> Result<(), String> {
+async fn refuse_old_release(testbed: &mut Testbed<OldProgram>) -> Result<(), String> {
     for at in [N1, N2, N3, N4] {
         gates::check_old_release_is_refused(testbed, at).await?;
     }

@@ -2,16 +2,18 @@
 //! phase. Each request is one client call with a short deadline, and each response is checked
 //! against a ledger.
 //!
-//! Requests are due at a fixed rate, and latency counts from the due time. The writes of a key are
-//! numbered: a read or scan may return any write from the last one acknowledged before it started
-//! to the last one sent before it ended.
+//! Requests are due at a fixed rate, and latency counts from the due time. A key has at most one
+//! write in flight: a read or scan may return any write from the last one acknowledged before it
+//! started to the last one sent before it ended. The increments are judged when the load stops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_client::{Cas, Client, Outcome, Served, Version};
+use coracle_jepsen_check::ledger::{
+    Ack, Change, Effect, Fate, Ledger, counters, fingerprint, last_ack, reads, times,
+};
 use futures_util::TryStreamExt;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -23,7 +25,6 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::attempts::{Attempt, Attempts};
-use super::checked_counter::CheckedCounter;
 use super::noise::noise;
 use super::steal_time::CpuTicks;
 
@@ -32,6 +33,8 @@ pub use super::checked_report::{LoadReport, Phase};
 /// The usual percentage of requests that are scans.
 pub const SCANS: u32 = 4;
 
+/// The key that the increments share, outside the ranges of the scans.
+const COUNTER: &str = "counter";
 /// Writes per ten requests, not counting scans and increments.
 const WRITES_OF_TEN: u32 = 3;
 /// Keys per scan.
@@ -82,25 +85,6 @@ impl LoadShape {
     }
 }
 
-/// Ledger entry of a key. Its writes are numbered, and at most one is in flight.
-#[derive(Clone, Copy, Debug, Default)]
-struct KeyState {
-    /// The last write that was acknowledged, and its version.
-    acknowledged: u64,
-    version: u64,
-    /// The last write that was sent.
-    sent: u64,
-    /// Whether a write is in flight or has an unknown outcome.
-    busy: bool,
-}
-
-/// The range of writes that a read may return.
-#[derive(Clone, Copy, Debug)]
-struct Bounds {
-    oldest: KeyState,
-    newest: u64,
-}
-
 /// Time and CPU counters at the start of a phase.
 struct PhaseStart {
     at: Instant,
@@ -113,19 +97,17 @@ struct LoadState {
     /// The clients that take turns, each with its name in reports.
     clients: Mutex<Vec<(&'static str, Client)>>,
     attempts: Attempts,
-    counter: CheckedCounter,
-    keys: Mutex<Vec<KeyState>>,
+    ledger: Ledger,
     /// Hot keys for single-key requests; if empty, all keys are equally likely.
     hot: Mutex<Vec<u64>>,
     phases: Mutex<(Vec<Phase>, PhaseStart)>,
-    numbers: AtomicU64,
-    /// When the last write was acknowledged, and the longest time without one.
-    write_gap: Mutex<(Instant, Duration)>,
 }
 
 /// The running load.
 pub struct CheckedLoad {
     state: Arc<LoadState>,
+    /// The end of the preload.
+    started: Instant,
     stop: watch::Sender<bool>,
     requests: tokio::task::JoinHandle<()>,
 }
@@ -141,6 +123,7 @@ fn number(key: &[u8]) -> Option<u64> {
     std::str::from_utf8(key).ok()?.strip_prefix('m')?.parse().ok()
 }
 
+/// Returns the value that the request `seq` gives a key.
 fn value(shape: &LoadShape, key: u64, seq: u64) -> String {
     let head = format!("{key}-{seq}-");
     // Pad with random data, so that the value does not compress away.
@@ -149,34 +132,6 @@ fn value(shape: &LoadShape, key: u64, seq: u64) -> String {
     let mut value = head;
     value.extend(tail.take(shape.value_bytes.saturating_sub(value.len())));
     value
-}
-
-/// Parses the write number from a value of `key`.
-fn seq(key: u64, value: &[u8]) -> Option<u64> {
-    let text = std::str::from_utf8(value).ok()?;
-    let rest = text.strip_prefix(&format!("{key}-"))?;
-    rest.split('-').next()?.parse().ok()
-}
-
-impl Bounds {
-    /// Checks a read against these bounds and describes the violation, if any.
-    fn check(&self, key: u64, shown: Option<(&[u8], Version)>) -> Option<String> {
-        let KeyState { acknowledged, version, .. } = self.oldest;
-        let Some((value, at)) = shown else {
-            return Some(format!("key {key}: missing, but write {acknowledged} was acknowledged"));
-        };
-        let Some(seq) = seq(key, value) else {
-            return Some(format!("key {key}: the value was never written"));
-        };
-        if seq < acknowledged || seq > self.newest {
-            return Some(format!(
-                "key {key}: found write {seq}, expected {acknowledged} to {}",
-                self.newest
-            ));
-        }
-        let other = seq == acknowledged && at.0 != version;
-        other.then(|| format!("key {key}: write {seq} at {}, acknowledged at {version}", at.0))
-    }
 }
 
 impl CheckedLoad {
@@ -188,19 +143,15 @@ impl CheckedLoad {
             began: Instant::now(),
             clients: Mutex::new(vec![("the client", client.clone())]),
             attempts: Attempts::of_process()?,
-            counter: CheckedCounter::default(),
-            keys: Mutex::new(vec![KeyState::default(); shape.keys as usize]),
+            ledger: Ledger::default(),
             hot: Mutex::default(),
             phases: Mutex::new((Vec::new(), PhaseStart::now())),
-            numbers: AtomicU64::new(0),
-            write_gap: Mutex::new((Instant::now(), Duration::ZERO)),
         });
         state.fill().await?;
-        state.write_gap.lock().0 = Instant::now();
         state.enter("");
         let (stop, stopped) = watch::channel(false);
         let requests = tokio::spawn(state.clone().run(stopped));
-        Ok(CheckedLoad { state, stop, requests })
+        Ok(CheckedLoad { state, started: Instant::now(), stop, requests })
     }
 
     /// Starts a new phase, to which subsequent requests belong.
@@ -270,9 +221,10 @@ impl CheckedLoad {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
         self.state.close_phase();
-        let write_gap = self.state.end_write_gap();
+        let (ledger, now) = (&self.state.ledger, Instant::now());
+        let write_gap = times::longest_gap(ledger.record().values().flatten(), self.started, now);
         let mut lost = self.state.read_back().await?;
-        lost.extend(self.state.counter.read_back(&self.state.client(0).1, FILL_TIMEOUT).await?);
+        lost.extend(self.state.check_counter().await?);
         let mut phases = std::mem::take(&mut self.state.phases.lock().0);
         phases.retain(|phase| !phase.took.is_empty());
         Ok(LoadReport { phases, lost, write_gap })
@@ -287,26 +239,32 @@ impl LoadState {
 
     async fn fill(&self) -> Result<(), String> {
         let writes = (0..self.shape.keys).map(|number| async move {
-            let put = self.client(number).1.put(key(number), value(&self.shape, number, 1));
-            let written = put.timeout(FILL_TIMEOUT).await.map_err(|error| error.to_string())?;
-            let version = written.version.0;
-            let entry = KeyState { acknowledged: 1, version, sent: 1, busy: false };
-            self.keys.lock()[number as usize] = entry;
-            Ok::<(), String>(())
+            let (keyspace, key) = (self.client(number).1.keyspace("default"), key(number));
+            let put = Change::put(value(&self.shape, number, 0));
+            let written = self.ledger.write(&keyspace, &key, put, Some(FILL_TIMEOUT)).await;
+            written.map(drop).map_err(|error| error.to_string())
         });
         stream::iter(writes).buffer_unordered(FILLERS).try_collect().await
     }
 
     async fn read_back(&self) -> Result<Vec<String>, String> {
         let reads = (0..self.shape.keys).map(|number| async move {
-            let bounds = self.bounds(number);
+            let began = Instant::now();
             let read = self.client(number).1.get(key(number)).timeout(FILL_TIMEOUT).await;
             let entry = read.map_err(|error| format!("read {} back: {error}", key(number)))?;
             let shown = entry.as_ref().map(|entry| (&entry.value[..], entry.version));
-            Ok::<_, String>(self.until_now(number, bounds).check(number, shown))
+            Ok::<_, String>(self.misread(number, began, shown))
         });
         let found: Vec<_> = stream::iter(reads).buffer_unordered(FILLERS).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Judges the increments, none of which may be in flight.
+    async fn check_counter(&self) -> Result<Vec<String>, String> {
+        let entry = self.client(0).1.get(COUNTER).timeout(FILL_TIMEOUT).await;
+        let entry = entry.map_err(|error| format!("read the counter back: {error}"))?;
+        let total = entry.as_ref().map(|entry| &entry.value[..]);
+        Ok(self.ledger.of(COUNTER, |increments| counters::violations(COUNTER, increments, total)))
     }
 
     fn enter(&self, name: &str) {
@@ -314,13 +272,6 @@ impl LoadState {
         let mut phases = self.phases.lock();
         phases.0.push(Phase { name: name.to_owned(), ..Phase::default() });
         phases.1 = PhaseStart::now();
-    }
-
-    /// Ends the current time without a write, and returns the longest.
-    fn end_write_gap(&self) -> Duration {
-        let (since, longest) = &mut *self.write_gap.lock();
-        (*since, *longest) = (Instant::now(), since.elapsed().max(*longest));
-        *longest
     }
 
     fn close_phase(&self) {
@@ -335,8 +286,9 @@ impl LoadState {
         while !*stopped.borrow() {
             let due = began + Duration::from_secs(1) * made / self.shape.rate;
             tokio::time::sleep_until(due).await;
+            // Number 0 is the preload's.
             made += 1;
-            let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+            let number = u64::from(made);
             let phase = self.phases.lock().0.len() - 1;
             let request = self.clone().request(number, random.random(), phase, due);
             requests.spawn(request.instrument(Attempts::span(number)));
@@ -353,14 +305,11 @@ impl LoadState {
         let (kind, answered) = match of_hundred.checked_sub(self.shape.scans) {
             None => ("a scan", self.scan(&client, &mut random).await),
             Some(rest) if rest < self.shape.increments => {
-                ("an increment", self.counter.increment(&client, self.shape.deadline).await)
+                ("an increment", self.increment(&client).await)
             }
-            Some(_) if is_write => ("a write", self.write(&client, &mut random).await),
+            Some(_) if is_write => ("a write", self.write(&client, number, &mut random).await),
             Some(_) => ("a read", self.read(&client, &mut random).await),
         };
-        if answered.is_ok() && matches!(kind, "a write" | "an increment") {
-            self.end_write_gap();
-        }
         let (took, tried) = (due.elapsed(), self.attempts.take(number));
         let mut phases = self.phases.lock();
         let phase = &mut phases.0[phase];
@@ -407,31 +356,30 @@ impl LoadState {
         random.random_range(0..self.shape.keys)
     }
 
-    fn bounds(&self, number: u64) -> Bounds {
-        let oldest = self.keys.lock()[number as usize];
-        Bounds { oldest, newest: oldest.sent }
-    }
-
-    /// Extends `bounds` to the writes sent during the read.
-    fn until_now(&self, number: u64, bounds: Bounds) -> Bounds {
-        Bounds { newest: self.keys.lock()[number as usize].sent, ..bounds }
+    /// Describes the violation if a read that has just ended cannot have shown this.
+    fn misread(
+        &self,
+        number: u64,
+        began: Instant,
+        shown: Option<(&[u8], Version)>,
+    ) -> Option<String> {
+        let (key, shown) = (key(number), shown.map(|(value, version)| (value, version.0)));
+        self.ledger.of(&key, |writes| reads::misread(&key, writes, began, shown))
     }
 
     async fn read(&self, client: &Client, random: &mut StdRng) -> RequestResult {
-        let number = self.draw(random);
-        let bounds = self.bounds(number);
+        let (number, began) = (self.draw(random), Instant::now());
         let get = client.get(key(number)).timeout(self.shape.deadline);
         let get = if random.random_range(0..3) == 0 { get.from_any_replica() } else { get };
         let read = get.read().await.map_err(|error| error.to_string())?;
-        let bounds = self.until_now(number, bounds);
         let shown = read.entry.as_ref().map(|entry| (&entry.value[..], entry.version));
-        Ok((vec![read.served], bounds.check(number, shown).into_iter().collect()))
+        Ok((vec![read.served], self.misread(number, began, shown).into_iter().collect()))
     }
 
     async fn scan(&self, client: &Client, random: &mut StdRng) -> RequestResult {
         let first = random.random_range(0..self.shape.keys.saturating_sub(SCAN_KEYS).max(1));
         let last = (first + SCAN_KEYS).min(self.shape.keys);
-        let before: Vec<Bounds> = (first..last).map(|number| self.bounds(number)).collect();
+        let began = Instant::now();
         let scan = client.scan(key(first)..key(last)).timeout(self.shape.deadline).stream();
         let scanned = tokio::time::timeout(self.shape.deadline, scan.try_collect::<Vec<_>>()).await;
         let scanned = scanned.map_err(|_| "the scan timed out".to_owned())?;
@@ -446,61 +394,51 @@ impl LoadState {
                 None => wrong.push(format!("a scan returned unexpected key {:?}", entry.key)),
             }
         }
-        for (number, bounds) in (first..last).zip(before) {
-            let bounds = self.until_now(number, bounds);
+        for number in first..last {
             let shown = shown.get(&number).map(|entry| (&entry.value[..], entry.version));
-            wrong.extend(bounds.check(number, shown).map(|why| format!("a scan: {why}")));
+            wrong.extend(self.misread(number, began, shown).map(|why| format!("a scan: {why}")));
         }
         Ok((Vec::new(), wrong))
     }
 
-    /// Reserves a key that has no write in flight.
-    fn reserve_key(&self, random: &mut StdRng) -> Option<(u64, KeyState)> {
-        for _ in 0..DRAWS {
-            let number = self.draw(random);
-            let key = &mut self.keys.lock()[number as usize];
-            if !key.busy {
-                (key.busy, key.sent) = (true, key.sent + 1);
-                return Some((number, *key));
-            }
-        }
-        None
+    async fn increment(&self, client: &Client) -> RequestResult {
+        let (keyspace, deadline) = (client.keyspace("default"), Some(self.shape.deadline));
+        let written = self.ledger.write(&keyspace, COUNTER, Change::Increment(1), deadline).await;
+        Ok((vec![written.map_err(|error| error.to_string())?.served], Vec::new()))
     }
 
-    /// Writes a key. Half of the writes are conditional on the last version, so that applying one
-    /// twice causes a mismatch.
-    async fn write(&self, client: &Client, random: &mut StdRng) -> RequestResult {
-        let Some((number, entry)) = self.reserve_key(random) else {
-            return Err("the harness found no key to write".to_owned());
-        };
-        let put = client.put(key(number), value(&self.shape, number, entry.sent));
-        let put = put.timeout(self.shape.deadline);
+    /// Writes a key that has no write in flight, and none of unknown outcome. Half of the writes
+    /// are conditional on the last version, so that applying one twice causes a mismatch.
+    async fn write(&self, client: &Client, seq: u64, random: &mut StdRng) -> RequestResult {
+        let reserved = (0..DRAWS).find_map(|_| {
+            let number = self.draw(random);
+            let (key, value) = (key(number), value(&self.shape, number, seq));
+            let effect = Effect::Put { value: fingerprint(value.as_bytes()), ttl_ms: None };
+            self.ledger.begin_if_settled(&key, effect).map(|began| (key, value, began))
+        });
+        let (key, value, began) = reserved.ok_or("the harness found no key to write")?;
+        let version = self.ledger.of(&key, last_ack).version;
+        let put = client.put(key.clone(), value).timeout(self.shape.deadline);
         let written = match random.random_range(0..2) {
-            0 => put.if_version(Version(entry.version)).await,
+            0 => put.if_version(Version(version)).await,
             _ => put.await.map(Cas::Applied),
         };
-        let mut keys = self.keys.lock();
-        let entry = &mut keys[number as usize];
-        match written {
+        let (fate, result) = match written {
             Ok(Cas::Applied(written)) => {
-                (entry.acknowledged, entry.version) = (entry.sent, written.version.0);
-                entry.busy = false;
-                Ok((vec![written.served], Vec::new()))
+                let ack = Ack::of(written.version, &written.served);
+                (Fate::Acknowledged(ack), Ok((vec![written.served], Vec::new())))
             }
             Ok(Cas::Mismatch { current, served }) => {
-                let version = current.map_or(0, |current| current.version.0);
-                let wrong = format!(
-                    "key {number}: a write conditional on version {} found version {version}",
-                    entry.version
-                );
-                Ok((vec![served], vec![wrong]))
+                let found = current.map_or(0, |current| current.version.0);
+                let wrong =
+                    format!("{key}: a write conditional on version {version} found {found}");
+                // An earlier attempt may have been applied.
+                (Fate::Failed(Outcome::Unknown, wrong.clone()), Ok((vec![served], vec![wrong])))
             }
-            Err(error) => {
-                // After an unknown outcome, the key is never written again.
-                entry.busy = error.outcome() != Outcome::NotApplied;
-                Err(error.to_string())
-            }
-        }
+            Err(error) => (Fate::of(Err(&error)), Err(error.to_string())),
+        };
+        self.ledger.end(&key, began, fate);
+        result
     }
 }
 
@@ -533,38 +471,12 @@ impl PhaseStart {
 mod tests {
     use super::*;
 
-    const SHAPE: LoadShape = LoadShape {
-        keys: 10,
-        value_bytes: 64,
-        rate: 1,
-        scans: 4,
-        increments: 0,
-        deadline: Duration::from_secs(2),
-        seed: 1,
-    };
-
     #[test]
     fn a_value_identifies_its_write() {
-        let text = value(&SHAPE, 7, 31);
-        assert_eq!((text.len(), seq(7, text.as_bytes())), (64, Some(31)));
-        assert_eq!(seq(8, text.as_bytes()), None, "value of another key");
+        let of = |key, seq| value(&LoadShape::LIGHT, key, seq);
+        assert_eq!(of(7, 31).len(), LoadShape::LIGHT.value_bytes);
+        assert!(of(7, 31) != of(8, 31) && of(7, 31) != of(7, 32));
         assert_eq!(number(key(12).as_bytes()), Some(12));
-    }
-
-    #[test]
-    fn reads_return_only_acknowledged_or_in_flight_writes() {
-        let oldest = KeyState { acknowledged: 3, version: 30, sent: 3, busy: false };
-        let bounds = Bounds { oldest, newest: 4 };
-        let check = |seq: u64, version| {
-            bounds.check(7, Some((value(&SHAPE, 7, seq).as_bytes(), Version(version))))
-        };
-        assert_eq!(check(3, 30), None);
-        assert_eq!(check(4, 35), None, "the write was in flight");
-        assert!(check(2, 20).is_some(), "older than the acknowledged write");
-        assert!(check(5, 50).is_some(), "never sent");
-        assert!(check(3, 31).is_some(), "applied twice");
-        assert!(bounds.check(7, None).is_some(), "lost");
-        assert!(bounds.check(7, Some((b"x", Version(30)))).is_some());
     }
 
     #[test]

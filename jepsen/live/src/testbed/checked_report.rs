@@ -13,7 +13,7 @@ const REPORTED_MAX: usize = 20;
 pub struct LoadReport {
     /// The phases that had requests.
     pub phases: Vec<Phase>,
-    /// Acknowledged writes that the final reads did not find.
+    /// Acknowledged writes that the final reads did not find, and miscounted increments.
     pub lost: Vec<String>,
     /// The longest time without an acknowledged write or increment.
     pub write_gap: Duration,

@@ -1,41 +1,14 @@
-//! Reads a whole keyspace from a cluster, and compares it with the values that are allowed.
+//! Compares a whole keyspace with the values that are allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_client::Client;
-use futures_util::TryStreamExt;
+use coracle_jepsen_check::ledger::contents::shown;
 
-/// A key's value and metadata, as read from a base or a cluster.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Stored {
-    pub(crate) value: Bytes,
-    pub(crate) version: u64,
-    pub(crate) expires_at_ms: Option<u64>,
-}
-
-/// The keys of one keyspace.
-pub(crate) type Contents = BTreeMap<String, Stored>;
+pub(crate) use coracle_jepsen_check::ledger::contents::{Contents, Stored, scan, text};
 
 /// The values that each key may have; `None` for absence. Other keys must be absent.
 pub(crate) type Allowed = BTreeMap<String, Vec<Option<Bytes>>>;
-
-/// Scans a keyspace.
-pub(crate) async fn scan(client: &Client, keyspace: &str) -> Result<Contents, String> {
-    let (mut entries, mut contents) =
-        (client.keyspace(keyspace).scan(..).stream(), Contents::new());
-    let failed = |error| format!("scan {keyspace}: {error}");
-    while let Some(entry) = entries.try_next().await.map_err(failed)? {
-        let (version, expires_at_ms) = (entry.version.0, entry.expires_at_ms);
-        contents.insert(text(&entry.key), Stored { value: entry.value, version, expires_at_ms });
-    }
-    Ok(contents)
-}
-
-/// Returns a key as [`Contents`] holds it.
-pub(crate) fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
-}
 
 /// Allows exactly the values of `contents`.
 pub(crate) fn exactly(contents: &Contents) -> Allowed {
@@ -56,8 +29,24 @@ pub(crate) fn disallowed(allowed: &Allowed, found: &Contents) -> Vec<String> {
     keys.into_iter().filter_map(of_key).collect()
 }
 
-/// Formats the beginning of a value.
-pub(crate) fn shown(value: Option<&Bytes>) -> String {
-    let beginning = |it: &Bytes| format!("{:?}", String::from_utf8_lossy(&it[..it.len().min(16)]));
-    value.map_or_else(|| "absent".to_owned(), beginning)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_allowed_values_pass() {
+        let contents = |rows: &[(&str, &'static str)]| -> Contents {
+            let stored = |value: &'static str| Stored {
+                value: value.into(),
+                version: 7,
+                expires_at_ms: None,
+            };
+            rows.iter().map(|&(key, value)| (key.to_owned(), stored(value))).collect()
+        };
+        let mut allowed = exactly(&contents(&[("a", "1")]));
+        allowed.insert("b".to_owned(), vec![None, Some("2".into())]);
+        assert!(disallowed(&allowed, &contents(&[("a", "1")])).is_empty());
+        assert!(disallowed(&allowed, &contents(&[("a", "1"), ("b", "2")])).is_empty());
+        assert_eq!(disallowed(&allowed, &contents(&[("b", "3"), ("c", "1")])).len(), 3);
+    }
 }

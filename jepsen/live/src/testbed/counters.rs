@@ -2,95 +2,48 @@
 
 use std::time::Duration;
 
-use coracle_client::Keyspace;
+use coracle_client::testing::conformance::Handle;
+use coracle_client::{Keyspace, Outcome};
+use coracle_jepsen_check::ledger::{Ack, Effect, Fate, Ledger, counters};
 
 /// Timeout of an increment; long enough that its outcome is always known.
 pub(crate) const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The values returned by the acknowledged increments of one counter.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Acked {
-    pub(crate) values: Vec<i64>,
-}
-
-/// Result of the final check.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Verdict {
-    pub(crate) expected: i64,
-    pub(crate) sum: i64,
-    /// Violations, by counter.
-    pub(crate) wrong: Vec<String>,
-}
 
 pub(crate) fn key(counter: usize) -> String {
     format!("counter-{counter:03}")
 }
 
-/// Reads all counters linearizably.
-pub(crate) async fn read_back(kv: &Keyspace, counters: usize) -> Result<Vec<i64>, String> {
-    let mut found = Vec::with_capacity(counters);
-    for counter in 0..counters {
-        let entry = kv.get(key(counter)).timeout(INCREMENT_TIMEOUT).await;
-        let entry = entry.map_err(|error| format!("read {} back: {error}", key(counter)))?;
-        let value = entry.map_or(Ok(0), |entry| {
-            let text = String::from_utf8_lossy(&entry.value).into_owned();
-            text.parse().map_err(|_| format!("{} holds {text:?}", key(counter)))
+/// Sends and records an increment through a client in any language, which tells no version.
+pub(crate) async fn increment(handle: &Handle, key: &str, ledger: &Ledger) -> Result<(), Outcome> {
+    let began = ledger.begin(key, Effect::Increment(1));
+    let call = handle.increment(key.to_owned(), 1).keep_ttl().timeout(INCREMENT_TIMEOUT);
+    let (fate, result) = match call.await {
+        Ok(count) => (Fate::Acknowledged(Ack { count, ..Ack::default() }), Ok(())),
+        Err(failure) => (Fate::Failed(failure.outcome, failure.message), Err(failure.outcome)),
+    };
+    ledger.end(key, began, fate);
+    result
+}
+
+/// Reads `count` counters linearizably, and returns their sum and the violations. Each increment
+/// must have a known outcome, and the n acknowledged ones of a counter the results 1 to n.
+pub(crate) async fn check(
+    kv: &Keyspace,
+    count: usize,
+    ledger: &Ledger,
+) -> Result<(u64, Vec<String>), String> {
+    let (mut sum, mut wrong) = (0, Vec::new());
+    for key in (0..count).map(key) {
+        let entry = kv.get(key.clone()).timeout(INCREMENT_TIMEOUT).await;
+        let entry = entry.map_err(|error| format!("read {key} back: {error}"))?;
+        let value = entry.as_ref().map(|entry| &entry.value[..]);
+        let text = String::from_utf8_lossy(value.unwrap_or(b"0"));
+        sum += text.parse::<u64>().map_err(|_| format!("{key} holds {text:?}"))?;
+        ledger.of(&key, |increments| {
+            let unknown = increments.iter().filter(|it| it.is_unknown());
+            wrong.extend(unknown.map(|it| format!("{key}: an outcome is unknown: {:?}", it.fate)));
+            wrong.extend(counters::violations(&key, increments, value));
         });
-        found.push(value?);
     }
-    Ok(found)
-}
-
-/// Checks that each counter equals its number of acknowledged increments, and that each increment
-/// returned a distinct value.
-pub(crate) fn check(acked: &[Acked], found: &[i64]) -> Verdict {
-    let mut verdict = Verdict { sum: found.iter().sum(), ..Verdict::default() };
-    for (counter, (acked, found)) in acked.iter().zip(found).enumerate() {
-        let acknowledged = acked.values.len() as i64;
-        verdict.expected += acknowledged;
-        if acknowledged != *found {
-            let key = key(counter);
-            let line = format!("{key}: {acknowledged} acknowledged, but the value is {found}");
-            verdict.wrong.push(line);
-        }
-        let mut values = acked.values.clone();
-        values.sort_unstable();
-        let odd = values.iter().zip(1..).find(|(value, place)| *value != place);
-        if let Some((value, place)) = odd {
-            let key = key(counter);
-            let line =
-                format!("{key}: the results are not 1 to {acknowledged}: {value} at {place}");
-            verdict.wrong.push(line);
-        }
-    }
-    verdict
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn acked(values: &[i64]) -> Acked {
-        Acked { values: values.to_vec() }
-    }
-
-    #[test]
-    fn each_increment_counts_once_in_any_order() {
-        let verdict = check(&[acked(&[2, 1, 3]), acked(&[])], &[3, 0]);
-        assert_eq!(verdict, Verdict { expected: 3, sum: 3, wrong: Vec::new() });
-    }
-
-    #[test]
-    fn detects_duplicated_and_lost_increments() {
-        assert_eq!(check(&[acked(&[1, 3])], &[3]).wrong.len(), 2, "one was applied twice");
-        assert_eq!(check(&[acked(&[1, 2, 3])], &[2]).wrong.len(), 1, "an acknowledged one is lost");
-    }
-
-    #[test]
-    fn detects_errors_that_cancel_out_in_the_sum() {
-        let verdict = check(&[acked(&[1, 2]), acked(&[1, 2])], &[3, 1]);
-        assert_eq!((verdict.sum, verdict.expected, verdict.wrong.len()), (4, 4, 2));
-        let verdict = check(&[acked(&[1, 1])], &[2]);
-        assert_eq!(verdict.wrong.len(), 1, "two increments returned the same value");
-    }
+    Ok((sum, wrong))
 }

@@ -100,20 +100,6 @@ impl MapWatch {
         Ok(MapWatch { stop, watching })
     }
 
-    /// Stops the task and checks the nodes for orphans. Prints the violations and returns true if
-    /// there are none.
-    pub async fn check(self, cluster: &Cluster) -> Result<bool, String> {
-        let (checks, violations) = self.stop().await?;
-        let left = wait_no_orphans(cluster, TIMEOUT / 5).await?;
-        println!(
-            "{checks} maps checked, {} violations; {} left over",
-            violations.len(),
-            left.len()
-        );
-        violations.iter().chain(&left).for_each(|line| println!("  {line}"));
-        Ok(violations.is_empty() && left.is_empty())
-    }
-
     /// Stops the task and returns the number of maps checked and the violations.
     pub async fn stop(self) -> Result<(u64, BTreeSet<String>), String> {
         self.stop.send_replace(true);

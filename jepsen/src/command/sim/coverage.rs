@@ -5,7 +5,7 @@ use coracle_jepsen_check::situation::Situation;
 use coracle_storage_env::Failpoint;
 
 use crate::disaster::{Disaster, composed};
-use crate::nemesis::COMMIT_FAILPOINTS;
+use crate::nemesis::{COMMIT_FAILPOINTS, OF_RETRIED_BATCHES};
 use crate::simulation::{
     CIRCUMSTANCES, CLAIMS, EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST,
     RunParams, Scaling,
@@ -15,7 +15,7 @@ use crate::sweep::Summary;
 /// Sweep size from which a mode must reach everything that it can.
 const LARGE_SEEDS: u64 = 1_000;
 
-/// The same for composed disasters and for claims, which have fewer kinds of events.
+/// The same for composed disasters, claims and retried batches, which have fewer kinds of events.
 const LARGE_STORY_SEEDS: u64 = 200;
 
 /// Sweep size from which a mode must reach its main events: one turn of the regions' episodes.
@@ -79,7 +79,9 @@ impl Required {
             (all.situations, all.triggered) = (OF_TRANSACTIONS.into(), COMMIT_FAILPOINTS.into());
         } else if is_large {
             let others = Failpoint::ALL.iter().filter(|it| !COMMIT_FAILPOINTS.contains(it));
-            (all.situations, all.reached) = (Situation::ALL.into(), others.copied().collect());
+            let situations = Situation::ALL.iter().filter(|it| !OF_RETRIED_BATCHES.contains(it));
+            all.situations = situations.copied().collect();
+            all.reached = others.copied().collect();
             all.acknowledged = ACKNOWLEDGED_MIN;
         }
         all
@@ -100,7 +102,11 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
     let is_composed = params.disaster == Some(Disaster::Composed);
     let large = if is_composed || params.claims { LARGE_STORY_SEEDS } else { LARGE_SEEDS };
     // Most situations need faults, which slow runs lack.
-    let required = Required::of(params, as_large || seeds >= large && params.slow.is_none());
+    let mut required = Required::of(params, as_large || seeds >= large && params.slow.is_none());
+    let times_retries = params.transactions.is_some() && !params.regions && params.slow.is_none();
+    if times_retries && !is_composed && (as_large || seeds >= LARGE_STORY_SEEDS) {
+        required.situations.extend(OF_RETRIED_BATCHES);
+    }
     let events = required.events.into_iter().filter(|it| !faults.contains_key(it));
     let situations = required.situations.into_iter().filter(|it| summary.reached(*it).0 == 0);
     let names = events.chain(situations.map(Situation::name));
@@ -150,6 +156,20 @@ mod tests {
         assert_eq!(late, ["99 of 100 failovers take at most five leases: 1 of 99 did not"]);
         let idle = with(3, &[(REGION_LOST, 1)]);
         assert_eq!(idle, ["the median seed has 3 successful calls, fewer than 25"]);
+    }
+
+    #[test]
+    fn only_transactions_need_reshapes_between_attempts() {
+        let demands = |params: &RunParams, seeds: u64| {
+            let reports = (0..seeds).map(|seed| (seed, Report::default())).collect();
+            let gaps = gaps(&Summary { reports, ..Summary::default() }, params, false);
+            OF_RETRIED_BATCHES.map(|it| gaps.contains(&format!("never reached: {}", it.name())))
+        };
+        let params = RunParams { transactions: Some(None), ..RunParams::seconds(1) };
+        assert_eq!(demands(&params, LARGE_STORY_SEEDS), [true; 7]);
+        assert_eq!(demands(&params, LARGE_STORY_SEEDS - 1), [false; 7]);
+        assert_eq!(demands(&RunParams { regions: true, ..params }, LARGE_SEEDS), [false; 7]);
+        assert_eq!(demands(&RunParams::seconds(1), LARGE_SEEDS), [false; 7]);
     }
 
     #[test]

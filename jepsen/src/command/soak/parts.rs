@@ -1,41 +1,36 @@
 //! Lists the parts of `soak`, each with the sizes of its quick form.
 
-/// A sequence of parts. The lanes run beside each other.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Lane {
-    /// Real processes under load, which a busy machine can make miss their deadlines.
-    Real,
-    /// Real processes that mostly wait, and so can run beside those of [`Lane::Real`].
-    Light,
-    /// A simulation, whose result does not depend on the machine.
-    Virtual,
-}
+use coracle_jepsen_live::case::{Case, Needs};
 
-/// One command of the harness.
+/// A case that is one command of the harness.
+pub(super) type Part = Case<Invocation>;
+
+/// How a part calls the harness.
 #[derive(Debug)]
-pub(super) struct Part {
-    pub(super) name: &'static str,
-    /// The arguments. `OLD` and `WEED` stand for the options of `soak`, `DIR` for a new directory.
-    pub(super) command: &'static str,
-    pub(super) lane: Lane,
+pub(super) struct Invocation {
+    /// `OLD` and `WEED` stand for the options of `soak`, `DIR` for a new directory.
+    pub(super) arguments: &'static str,
     /// Whether this is a negative control, which passes if its command finds a violation.
     pub(super) is_control: bool,
 }
 
-const fn real(name: &'static str, command: &'static str) -> Part {
-    Part { name, command, lane: Lane::Real, is_control: false }
+/// Real processes that mostly wait. `./x` finds `OLD` and `WEED` in the part's description.
+const fn light(name: &'static str, arguments: &'static str) -> Part {
+    Case::new(name, arguments, Invocation { arguments, is_control: false })
 }
 
-const fn light(name: &'static str, command: &'static str) -> Part {
-    Part { lane: Lane::Light, ..real(name, command) }
+/// Real processes under load, which a busy machine can make miss their deadlines.
+const fn real(name: &'static str, arguments: &'static str) -> Part {
+    light(name, arguments).needing(Needs::WholeMachine)
 }
 
-const fn simulated(name: &'static str, command: &'static str) -> Part {
-    Part { lane: Lane::Virtual, ..real(name, command) }
+const fn simulated(name: &'static str, arguments: &'static str) -> Part {
+    light(name, arguments).needing(Needs::IdleTime)
 }
 
-const fn control(part: Part) -> Part {
-    Part { is_control: true, ..part }
+const fn control(mut part: Part) -> Part {
+    part.steps.is_control = true;
+    part
 }
 
 pub(super) const PARTS: &[Part] = &[
@@ -122,12 +117,12 @@ mod tests {
     use crate::command::Args;
 
     /// Commands that test nothing by themselves.
-    const TOOLS: &[&str] = &["check", "export", "table", "scan-reader", "soak"];
+    const TOOLS: &[&str] = &["check", "export", "table", "scan-reader", "soak", "test"];
 
     #[test]
     fn every_part_is_a_valid_command() {
         for part in PARTS {
-            let words = ["coracle-jepsen"].into_iter().chain(part.command.split(' '));
+            let words = ["coracle-jepsen"].into_iter().chain(part.steps.arguments.split(' '));
             Args::try_parse_from(words).unwrap_or_else(|error| panic!("{}: {error}", part.name));
         }
     }
@@ -143,7 +138,7 @@ mod tests {
                 starts.push(format!("{name} "));
             }
             for start in starts {
-                let is_run = |part: &Part| format!("{} ", part.command).starts_with(&start);
+                let is_run = |part: &Part| format!("{} ", part.steps.arguments).starts_with(&start);
                 assert!(PARTS.iter().any(is_run), "add a quick form of `{start}` to PARTS");
             }
         }

@@ -15,7 +15,7 @@ use coracle_storage_env::fs::faulty::SeededRng;
 
 use super::writes::{Keys, require_same};
 use crate::cluster::operator::Operator;
-use crate::disaster::ledger::KEYSPACE;
+use crate::disaster::load::KEYSPACE;
 use crate::disaster::text;
 
 const RULE: &str = "a moment that was restorable stays restorable, with the same content";

@@ -1,12 +1,13 @@
 //! Runs the follower of a standby, and checks what it imports and when it stops.
 
 use coracle_cli_commands::failure::{Exit, Failure};
+use coracle_jepsen_check::ledger::contents;
 use tokio::task::JoinSet;
 
 use super::sites::{Site, Sites};
 use super::writes::{Keys, keys_upto, require};
 use crate::cluster::operator::Operator;
-use crate::disaster::ledger::{self, KEYSPACE};
+use crate::disaster::load::KEYSPACE;
 use crate::disaster::{eventually, text};
 
 /// A standby and its follower.
@@ -81,7 +82,7 @@ impl Standby {
             return Ok(Keys::new());
         }
         let fence = state.record.unwrap_or_default().fence;
-        let found = ledger::scan(&client.keyspace(format!("{KEYSPACE}@{fence}"))).await?;
+        let found = contents::scan(&client, &format!("{KEYSPACE}@{fence}")).await?;
         Ok(keys_upto(&found, u64::MAX))
     }
 }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_jepsen_check::ledger::contents;
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_storage_env::fs::faulty::SeededRng;
@@ -16,7 +17,7 @@ use super::writes::{Keys, Writer, Writes, keys_upto, require, require_same};
 use crate::cluster::SimCluster;
 use crate::cluster::operator::Operator;
 use crate::disaster::eventually;
-use crate::disaster::ledger::{self, KEYSPACE};
+use crate::disaster::load::{self, KEYSPACE};
 
 /// The name of every backup.
 pub(super) const BACKUP: &str = "main";
@@ -77,7 +78,7 @@ impl<'a> Story<'a> {
         let init = format!("init --nodes {nodes} --shards {shards} --endpoints {endpoints}");
         operator.run(&init).await?;
         primary.id = sites.state(&primary).await?.cluster_id;
-        ledger::set_up(&sites.client(&primary)?).await?;
+        load::set_up(&sites.client(&primary)?).await?;
         let mut story = Story {
             trace,
             rng,
@@ -253,7 +254,7 @@ impl<'a> Story<'a> {
         owed.append(&mut self.inherited);
         let put = async || self.writes.put(&client, name).await;
         let version = eventually(&format!("a cluster serves: {name}"), put).await?;
-        let scan = async || ledger::scan(&client.keyspace(KEYSPACE)).await;
+        let scan = async || contents::scan(&client, KEYSPACE).await;
         let found = eventually("the primary can be read", scan).await?;
         self.inherited = keys_upto(&found, u64::MAX);
         require(&owed, &self.inherited).map_err(|why| {

@@ -96,8 +96,7 @@ async fn assert_importable(site: &Site, users: &Records) {
 
 async fn lose_all_nodes(site: &mut Site) {
     for (node, spec) in site.specs.iter().enumerate() {
-        site.bench.cluster.kill(node);
-        site.bench.cluster.reap(node).await;
+        site.bench.kill(node).await;
         fs::remove_dir_all(&spec.data_dir).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::records::{self, Records};
 use crate::e2e::tools::succeeded;
-use crate::e2e::{Testbed, finish, python};
+use crate::e2e::{Fixture, finish, python};
 
 /// Shards of each cluster: few, but more than it has nodes.
 pub(super) const SHARDS: usize = 4;
@@ -21,7 +21,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster, and the backup `main` in its bucket.
 pub(super) struct Site {
-    pub(super) bench: Testbed,
+    pub(super) bench: Fixture,
     pub(super) specs: Vec<NodeSpec>,
     /// The folder that `backup.allow` names.
     pub(super) bucket: String,
@@ -64,7 +64,7 @@ impl Site {
             source.push_str(&format!(" --key-file {}", key.display()));
         }
         let all: Vec<&str> = all.iter().map(String::as_str).chain(settings.to_vec()).collect();
-        let mut bench = Testbed::prepare(nodes, &all).await;
+        let mut bench = Fixture::prepare(nodes, &all).await;
         let specs = (0..nodes).map(|node| bench.cluster.process(node).spec().clone()).collect();
         Site { bench, specs, bucket, url, source, dir }
     }

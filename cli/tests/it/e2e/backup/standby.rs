@@ -170,8 +170,7 @@ async fn a_standby_keeps_the_writes_that_a_recovery_loses_and_opens_without_the_
     site.expect(&format!("restore {}", restore.unwrap().0.replace("NAME", "users")), 0).await;
     site.expect("get 1/lost -k users", 0).await;
 
-    site.bench.cluster.kill(0);
-    site.bench.cluster.reap(0).await;
+    site.bench.kill(0).await;
     let away = format!("{url}.away");
     fs::rename(&url, &away).unwrap();
     let promote = format!("standby promote {url} --lost --without-bucket --no-backup");
@@ -201,14 +200,12 @@ async fn recover_without_a_write(site: &mut Site, west: &str) {
     let nodes = site.items("node ls").await;
     let others = nodes.iter().filter(|it| it["address"] != survivor);
     let lost = others.map(|it| format!("n{}", it["id"])).collect::<Vec<_>>().join(",");
-    site.bench.cluster.kill(0);
-    site.bench.cluster.reap(0).await;
+    site.bench.kill(0).await;
     let put = site.json("put 1/lost 1 -k users --timeout 30s").await;
     delta_reaching(site, put["version"].as_str().unwrap().parse().unwrap()).await;
     succeeded("follow", run_on(site, west, &format!("standby follow {} --once", site.url)).await);
     for node in [1, 2] {
-        site.bench.cluster.kill(node);
-        site.bench.cluster.reap(node).await;
+        site.bench.kill(node).await;
     }
     site.bench.cluster.restart(&[0]).await.unwrap();
     let id = status["clusterId"].as_str().unwrap();

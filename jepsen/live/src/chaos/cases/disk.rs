@@ -14,9 +14,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-use super::case::{Case, CaseContext, CaseError, CaseReport};
-use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
-use crate::cluster::operator::Operator;
+use super::supervised::{CaseError, Layout, RESUME_MAX, Steps, Supervised, case};
+use crate::case::Case;
+use crate::machines::Hardware;
 use crate::testbed::moves::{self, SNAPSHOT_BYTES};
 
 /// Disk size: enough for a node's data in one case and its 64 MiB reserve.
@@ -39,194 +39,163 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for filling a disk; well above the time needed.
 const FILL_MAX: Duration = Duration::from_secs(40);
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "one-full",
-        about: "another program fills a leader's disk: first into the reserve, then completely",
-        is_quick: true,
-        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, one_full)),
-    },
-    Case {
-        name: "joins",
-        about: "a node joins with less free space than its reserve",
-        is_quick: true,
-        run: |ctx| Box::pin(run_case(ctx, Files::Plain, joins)),
-    },
-    Case {
-        name: "starts-full",
-        about: "a node starts on a full disk, and rotates its storage key",
-        is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, starts_full)),
-    },
-    Case {
-        name: "all-full",
-        about: "all nodes are killed and start on full disks; one gets free space after the others",
-        is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, Files::Plain, all_full)),
-    },
-    Case {
-        name: "load",
-        about: "the load fills all disks",
-        is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, Files::Plain, load)),
-    },
-    Case {
-        name: "compaction",
-        about: "all disks are nearly full, and compactions need more space",
-        is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, compaction)),
-    },
-    Case {
-        name: "snapshot",
-        about: "a returning node lacks the space for the snapshots it needs",
-        is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, snapshot)),
-    },
+const PLAIN: Layout = Layout {
+    disk_bytes: Some(DISK_BYTES),
+    // Keep logs short, so that a node that was down needs snapshots.
+    settings: &["storage.log_segment_bytes=2MiB", "storage.log_bytes_target=8MiB"],
+    ..Layout::PLAIN
+};
+const ENCRYPTED: Layout = Layout { is_encrypted: true, ..PLAIN };
+
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "one-full",
+        "another program fills a leader's disk: first into the reserve, then completely",
+        ENCRYPTED,
+        |testbed| Box::pin(one_full(testbed)),
+    ),
+    case("joins", "a node joins with less free space than its reserve", PLAIN, |testbed| {
+        Box::pin(joins(testbed))
+    }),
+    case(
+        "starts-full",
+        "a node starts on a full disk, and rotates its storage key",
+        ENCRYPTED,
+        |testbed| Box::pin(starts_full(testbed)),
+    )
+    .long(),
+    case(
+        "all-full",
+        "all nodes are killed and start on full disks; one gets free space after the others",
+        PLAIN,
+        |testbed| Box::pin(all_full(testbed)),
+    )
+    .long(),
+    case("load", "the load fills all disks", PLAIN, |testbed| Box::pin(load(testbed))).long(),
+    case(
+        "compaction",
+        "all disks are nearly full, and compactions need more space",
+        ENCRYPTED,
+        |testbed| Box::pin(compaction(testbed)),
+    )
+    .long(),
+    case(
+        "snapshot",
+        "a returning node lacks the space for the snapshots it needs",
+        ENCRYPTED,
+        |testbed| Box::pin(snapshot(testbed)),
+    )
+    .long(),
 ];
 
-/// The kind of a case's data directories.
-enum Files {
-    Plain,
-    Encrypted,
-}
-
-fn setup() -> ScenarioSetup {
-    // Keep logs short, so that a node that was down needs snapshots.
-    let settings = ["storage.log_segment_bytes=2MiB", "storage.log_bytes_target=8MiB"];
-    ScenarioSetup {
-        nodes: 3,
-        disk_bytes: Some(DISK_BYTES),
-        settings: settings.map(str::to_owned).to_vec(),
-        ..ScenarioSetup::default()
-    }
-}
-
-async fn run_case(
-    ctx: CaseContext,
-    files: Files,
-    steps: impl AsyncFnOnce(&mut Scenario, &CaseContext) -> Result<(), CaseError>,
-) -> Result<CaseReport, CaseError> {
-    let mut config = setup();
-    if matches!(files, Files::Encrypted) {
-        // The key is outside the nodes' disks, so `status` reports no `key_beside_data`.
-        config.settings.push(Operator::new(&ctx.program, &ctx.dir).storage_keys()?);
-    }
-    let mut scenario = Scenario::open(&ctx, &config).await?;
-    let result = match scenario.start_load(&ctx).await {
-        Ok(()) => steps(&mut scenario, &ctx).await,
-        failed => failed,
-    };
-    scenario.finish(result).await
-}
-
 /// Returns the index of the meta group's leader.
-async fn leader(scenario: &Scenario) -> Result<usize, CaseError> {
-    let leaders = scenario.cluster.leaders().await;
+async fn leader(testbed: &Supervised) -> Result<usize, CaseError> {
+    let leaders = testbed.cluster.leaders().await;
     let meta = leaders.get(&ShardId(0)).ok_or("the meta group has no leader".to_owned())?;
     Ok(meta.at)
 }
 
-fn fill(scenario: &mut Scenario, at: usize) -> Result<(), CaseError> {
-    scenario.disks[at].fill().map_err(CaseError::Inconclusive)
+fn fill(testbed: &mut Supervised, at: usize) -> Result<(), CaseError> {
+    testbed.machines.disks[at].fill().map_err(CaseError::Inconclusive)
 }
 
-fn leave_free(scenario: &mut Scenario, at: usize, bytes: u64) -> Result<(), CaseError> {
-    scenario.disks[at].leave_free(bytes).map_err(CaseError::Inconclusive)
+fn leave_free(testbed: &mut Supervised, at: usize, bytes: u64) -> Result<(), CaseError> {
+    testbed.machines.disks[at].leave_free(bytes).map_err(CaseError::Inconclusive)
 }
 
 /// Frees disk space and checks that the cluster recovers unaided.
-async fn free_space(scenario: &mut Scenario, full: &[usize]) -> Result<(), CaseError> {
+async fn free_space(testbed: &mut Supervised, full: &[usize]) -> Result<(), CaseError> {
     for at in full {
-        scenario.disks[*at].remove_filler().map_err(CaseError::Inconclusive)?;
+        testbed.machines.disks[*at].remove_filler().map_err(CaseError::Inconclusive)?;
     }
-    scenario.wait_available("with space freed", RESUME_MAX).await?;
-    scenario.wait_healthy("with space freed").await
+    testbed.wait_available("with space freed", RESUME_MAX).await?;
+    testbed.wait_healthy("with space freed").await
 }
 
 /// Checks that the other nodes serve once they have noticed the full disk.
-async fn others_serve(scenario: &mut Scenario, when: &str) -> Result<(), CaseError> {
-    scenario.run_for(DETECT_TIME).await?;
-    scenario.wait_available(when, RESUME_MAX - DETECT_TIME).await?;
-    scenario.check_available(when, DURATION).await
+async fn others_serve(testbed: &mut Supervised, when: &str) -> Result<(), CaseError> {
+    testbed.run_for(DETECT_TIME).await?;
+    testbed.wait_available(when, RESUME_MAX - DETECT_TIME).await?;
+    testbed.check_available(when, DURATION).await
 }
 
-async fn one_full(scenario: &mut Scenario, _: &CaseContext) -> Result<(), CaseError> {
-    let at = leader(scenario).await?;
-    leave_free(scenario, at, LOW_BYTES)?;
-    others_serve(scenario, &format!("with n{}'s disk under its reserve", at + 1)).await?;
-    scenario.check_reported(at, "disk_full").await?;
-    fill(scenario, at)?;
-    others_serve(scenario, &format!("with n{}'s disk full", at + 1)).await?;
-    free_space(scenario, &[at]).await
+async fn one_full(testbed: &mut Supervised) -> Result<(), CaseError> {
+    let at = leader(testbed).await?;
+    leave_free(testbed, at, LOW_BYTES)?;
+    others_serve(testbed, &format!("with n{}'s disk under its reserve", at + 1)).await?;
+    testbed.check_reported(at, "disk_full").await?;
+    fill(testbed, at)?;
+    others_serve(testbed, &format!("with n{}'s disk full", at + 1)).await?;
+    free_space(testbed, &[at]).await
 }
 
-async fn joins(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
-    let at = scenario.join(ctx, &ScenarioSetup { disk_bytes: Some(SMALL_BYTES), ..setup() })?;
-    scenario.start(at)?;
-    scenario.run_for(BALANCE_TIME).await?;
-    let id = scenario.cluster.status(at).await?.node.id;
-    let map = scenario.cluster.client().admin().map().await.map_err(|error| error.to_string())?;
+async fn joins(testbed: &mut Supervised) -> Result<(), CaseError> {
+    let at = testbed.join(Hardware { disk_bytes: Some(SMALL_BYTES), ..Hardware::default() })?;
+    testbed.start_node(at)?;
+    testbed.run_for(BALANCE_TIME).await?;
+    let id = testbed.cluster.status(at).await?.node.id;
+    let map = testbed.cluster.client().admin().map().await.map_err(|error| error.to_string())?;
     if !map.node(id).is_some_and(|node| node.state == NodeState::Active) {
         return Err(CaseError::Inconclusive(format!(
             "n{} has not joined after {BALANCE_TIME:?}",
             at + 1
         )));
     }
-    others_serve(scenario, "with a new node under its reserve").await?;
+    others_serve(testbed, "with a new node under its reserve").await?;
     // Nothing may depend on the new node.
-    scenario.kill(at)?;
-    others_serve(scenario, "with that node gone").await?;
-    scenario.wait_healthy("with that node gone").await
+    testbed.kill_node(at)?;
+    others_serve(testbed, "with that node gone").await?;
+    testbed.wait_healthy("with that node gone").await
 }
 
-async fn starts_full(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
-    let at = leader(scenario).await?;
-    scenario.kill(at)?;
-    fill(scenario, at)?;
-    let (new, old) = (ctx.dir.join("new.key"), ctx.dir.join("storage.key"));
+async fn starts_full(testbed: &mut Supervised) -> Result<(), CaseError> {
+    let at = leader(testbed).await?;
+    testbed.kill_node(at)?;
+    fill(testbed, at)?;
+    let (new, old) = (testbed.operator.file("new.key"), testbed.operator.file("storage.key"));
     std::fs::write(&new, "6b".repeat(32)).map_err(|error| error.to_string())?;
     let keys = format!("--set=storage.keys={},{}", new.display(), old.display());
-    scenario.cluster.set_command(at, &ctx.program, vec![keys]);
-    let envelope = scenario.cluster.dir(at).join("ENCRYPTION");
+    testbed.cluster.set_command(at, &testbed.operator.program, vec![keys]);
+    let envelope = testbed.cluster.dir(at).join("ENCRYPTION");
     let before = std::fs::read(&envelope).ok();
-    scenario.start(at)?;
-    others_serve(scenario, &format!("with n{} started on a full disk", at + 1)).await?;
+    testbed.start_node(at)?;
+    others_serve(testbed, &format!("with n{} started on a full disk", at + 1)).await?;
     if std::fs::read(&envelope).ok() == before {
         return Err(CaseError::Violation(format!("n{} has not rotated its key", at + 1)));
     }
-    free_space(scenario, &[at]).await
+    free_space(testbed, &[at]).await
 }
 
-async fn all_full(scenario: &mut Scenario, _: &CaseContext) -> Result<(), CaseError> {
+async fn all_full(testbed: &mut Supervised) -> Result<(), CaseError> {
     for at in 0..3 {
-        fill(scenario, at)?;
+        fill(testbed, at)?;
     }
-    scenario.wait_serving("with all disks full", (true, false), RESUME_MAX).await?;
+    testbed.wait_serving("with all disks full", (true, false), RESUME_MAX).await?;
     for at in 0..3 {
-        scenario.kill(at)?;
+        testbed.kill_node(at)?;
         // Killing the node may have freed space.
-        fill(scenario, at)?;
+        fill(testbed, at)?;
     }
     for at in 0..3 {
-        scenario.start(at)?;
+        testbed.start_node(at)?;
     }
-    scenario.run_for(DURATION).await?;
+    testbed.run_for(DURATION).await?;
     for at in [0, 2] {
-        scenario.disks[at].remove_filler().map_err(CaseError::Inconclusive)?;
+        testbed.machines.disks[at].remove_filler().map_err(CaseError::Inconclusive)?;
     }
     let when = "with space freed on two of three";
-    scenario.wait_available(when, RESUME_MAX).await?;
-    scenario.check_available(when, DURATION).await?;
-    free_space(scenario, &[1]).await
+    testbed.wait_available(when, RESUME_MAX).await?;
+    testbed.check_available(when, DURATION).await?;
+    free_space(testbed, &[1]).await
 }
 
-async fn load(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
+async fn load(testbed: &mut Supervised) -> Result<(), CaseError> {
     for at in 0..3 {
-        leave_free(scenario, at, 160 << 20)?;
+        leave_free(testbed, at, 160 << 20)?;
     }
-    let mut filler = Filler::new(scenario.cluster.client(), ctx);
+    let mut filler = Filler::new(testbed);
     let filled = filler.write(u64::MAX).await;
-    scenario.note(format!("{} MiB filled the disks", filled.bytes >> 20));
+    testbed.say(&format!("{} MiB filled the disks", filled.bytes >> 20));
     let when = "with all disks full";
     if !filled.is_full {
         return Err(CaseError::Violation(format!(
@@ -234,70 +203,70 @@ async fn load(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseErro
         )));
     }
     // Full nodes shrink their logs, which may end the outage. Another program takes that space.
-    scenario.run_for(DURATION).await?;
+    testbed.run_for(DURATION).await?;
     for at in 0..3 {
-        leave_free(scenario, at, LOW_BYTES)?;
+        leave_free(testbed, at, LOW_BYTES)?;
     }
-    scenario.wait_serving(when, (true, false), RESUME_MAX).await?;
+    testbed.wait_serving(when, (true, false), RESUME_MAX).await?;
     for at in 0..3 {
-        scenario.check_reported(at, "disk_full").await?;
+        testbed.check_reported(at, "disk_full").await?;
     }
-    scenario.run_for(DURATION).await?;
-    scenario.wait_serving(when, (true, false), RESUME_MAX).await?;
+    testbed.run_for(DURATION).await?;
+    testbed.wait_serving(when, (true, false), RESUME_MAX).await?;
     if let Err(error) = filler.delete().await {
-        scenario.wrong(format!("{when}: a delete was refused: {error}"));
+        testbed.violation(format!("{when}: a delete was refused: {error}"));
     }
-    free_space(scenario, &[0, 1, 2]).await
+    free_space(testbed, &[0, 1, 2]).await
 }
 
 /// Compacts every replica under load on nearly full disks. Compactions must wait for free space; no
 /// node may exit for lack of it.
-async fn compaction(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
-    let mut filler = Filler::new(scenario.cluster.client(), ctx);
+async fn compaction(testbed: &mut Supervised) -> Result<(), CaseError> {
+    let mut filler = Filler::new(testbed);
     let filled = filler.write(96 << 20).await;
-    scenario.note(format!("{} MiB written", filled.bytes >> 20));
+    testbed.say(&format!("{} MiB written", filled.bytes >> 20));
     for at in 0..3 {
-        leave_free(scenario, at, 8 << 20)?;
+        leave_free(testbed, at, 8 << 20)?;
     }
-    let leaders = scenario.cluster.leaders().await;
-    let (admin, mut refused) = (scenario.cluster.client().admin(), 0);
+    let leaders = testbed.cluster.leaders().await;
+    let (admin, mut refused) = (testbed.cluster.client().admin(), 0);
     for at in 0..3 {
-        let address = scenario.cluster.address(at).to_owned();
+        let address = testbed.cluster.address(at).to_owned();
         for shard in leaders.keys() {
             let compacted = tokio::time::timeout(TIMEOUT, admin.compact_shard(&address, *shard));
             refused += usize::from(!matches!(compacted.await, Ok(Ok(_))));
         }
     }
-    scenario.note(format!("{refused} of {} compactions did not succeed", 3 * leaders.len()));
+    testbed.say(&format!("{refused} of {} compactions did not succeed", 3 * leaders.len()));
     if refused == 0 {
         return Err(CaseError::Inconclusive("all compactions had enough space".to_owned()));
     }
     let when = "with no space to compact";
-    scenario.run_for(DURATION).await?;
-    scenario.wait_serving(when, (true, false), RESUME_MAX).await?;
-    free_space(scenario, &[0, 1, 2]).await?;
-    for at in (0..3).filter(|at| scenario.exits(*at) > 0).collect::<Vec<_>>() {
-        scenario.wrong(format!("{when}: n{} exited", at + 1));
+    testbed.run_for(DURATION).await?;
+    testbed.wait_serving(when, (true, false), RESUME_MAX).await?;
+    free_space(testbed, &[0, 1, 2]).await?;
+    for at in (0..3).filter(|at| testbed.exits(*at) > 0).collect::<Vec<_>>() {
+        testbed.violation(format!("{when}: n{} exited", at + 1));
     }
     Ok(())
 }
 
-async fn snapshot(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
-    let at = leader(scenario).await?;
-    scenario.kill(at)?;
-    scenario.wait_available("with one node down", RESUME_MAX).await?;
-    let filled = Filler::new(scenario.cluster.client(), ctx).write(96 << 20).await;
-    scenario.note(format!("{} MiB written meanwhile", filled.bytes >> 20));
-    leave_free(scenario, at, 16 << 20)?;
-    scenario.start(at)?;
-    others_serve(scenario, &format!("with n{} back, without space for snapshots", at + 1)).await?;
-    let free = scenario.disks[at].free().map_err(CaseError::Inconclusive)?;
-    scenario.note(format!("{} KiB free on that node", free >> 10));
-    free_space(scenario, &[at]).await?;
-    let sent = moves::metric_sum(&scenario.cluster, SNAPSHOT_BYTES)
+async fn snapshot(testbed: &mut Supervised) -> Result<(), CaseError> {
+    let at = leader(testbed).await?;
+    testbed.kill_node(at)?;
+    testbed.wait_available("with one node down", RESUME_MAX).await?;
+    let filled = Filler::new(testbed).write(96 << 20).await;
+    testbed.say(&format!("{} MiB written meanwhile", filled.bytes >> 20));
+    leave_free(testbed, at, 16 << 20)?;
+    testbed.start_node(at)?;
+    others_serve(testbed, &format!("with n{} back, without space for snapshots", at + 1)).await?;
+    let free = testbed.machines.disks[at].free().map_err(CaseError::Inconclusive)?;
+    testbed.say(&format!("{} KiB free on that node", free >> 10));
+    free_space(testbed, &[at]).await?;
+    let sent = moves::metric_sum(&testbed.cluster, SNAPSHOT_BYTES)
         .await
         .map_err(CaseError::Inconclusive)?;
-    scenario.note(format!("{} MiB of snapshots were sent", sent >> 20));
+    testbed.say(&format!("{} MiB of snapshots were sent", sent >> 20));
     match sent {
         0 => Err(CaseError::Inconclusive("the node caught up without a snapshot".to_owned())),
         _ => Ok(()),
@@ -319,9 +288,9 @@ struct Filled {
 }
 
 impl Filler {
-    fn new(client: &Client, ctx: &CaseContext) -> Filler {
-        let noise = StdRng::seed_from_u64(ctx.seed);
-        Filler { client: client.clone(), noise, written: 0 }
+    fn new(testbed: &Supervised) -> Filler {
+        let noise = StdRng::seed_from_u64(testbed.extras.seed);
+        Filler { client: testbed.cluster.client().clone(), noise, written: 0 }
     }
 
     /// Writes `bytes` bytes, or until the disks are full.

@@ -12,7 +12,8 @@ mod subscriptions;
 
 use coracle_server_diagnosis::Problem;
 
-use super::case::Case;
+use super::steps::Steps;
+use crate::case::Case;
 
 /// Problems that no case provokes, with the reason.
 pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
@@ -40,7 +41,8 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
 ];
 
-fn all() -> impl Iterator<Item = &'static Case> {
+/// Returns all cases.
+pub(super) fn all() -> impl Iterator<Item = &'static Case<Steps>> {
     let lists = [
         nodes::CASES,
         network::CASES,
@@ -55,22 +57,6 @@ fn all() -> impl Iterator<Item = &'static Case> {
     lists.into_iter().flatten()
 }
 
-/// Returns the case with this name.
-pub(super) fn find(name: &str) -> Result<&'static Case, String> {
-    all().find(|case| case.name == name).ok_or_else(|| {
-        let names: Vec<&str> = all().map(|case| case.name).collect();
-        format!("unknown case {name}; available: {}", names.join(", "))
-    })
-}
-
-/// Returns the named cases, or all if there is no name.
-pub(super) fn select(names: &[String]) -> Result<Vec<&'static Case>, String> {
-    match names {
-        [] => Ok(all().collect()),
-        _ => names.iter().map(|name| find(name)).collect(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -81,8 +67,9 @@ mod tests {
     #[test]
     fn every_problem_has_a_case_or_a_reason() {
         for problem in Problem::ALL {
-            let shows = |case: &Case| {
-                case.expected.cause.0 == problem || case.expected.consequences.contains(&problem)
+            let shows = |case: &Case<Steps>| {
+                let expected = case.steps.expected;
+                expected.cause.0 == problem || expected.consequences.contains(&problem)
             };
             let has_reason = UNPROVOKED.iter().any(|(excused, _)| *excused == problem);
             assert_ne!(
@@ -95,11 +82,12 @@ mod tests {
 
     #[test]
     fn every_runbook_is_drilled() {
-        let drilled: BTreeSet<&str> = all().flat_map(|case| case.expected.runbooks()).collect();
+        let drilled: BTreeSet<&str> =
+            all().flat_map(|case| case.steps.expected.runbooks()).collect();
         let sections: BTreeSet<&str> = Runbook::names().collect();
         assert_eq!(drilled, sections, "list it in a case's `related`");
         for name in drilled {
-            let is_cause = all().any(|case| case.expected.cause.0.name() == name);
+            let is_cause = all().any(|case| case.steps.expected.cause.0.name() == name);
             let fixes = Runbook::of(name).unwrap().fixes;
             assert!(is_cause || fixes.is_empty(), "no case runs {fixes:?} of {name}");
         }
@@ -108,8 +96,6 @@ mod tests {
     #[test]
     fn names_select_one_case_each() {
         let names: BTreeSet<&str> = all().map(|case| case.name).collect();
-        assert_eq!(select(&[]).map(|cases| cases.len()), Ok(names.len()));
-        assert_eq!(select(&["killed".to_owned()]).map(|cases| cases.len()), Ok(1));
-        assert!(find("flood").is_err_and(|why| why.contains("available: killed")));
+        assert_eq!(names.len(), all().count());
     }
 }

@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::inputs::Inputs;
 use super::prometheus::{Alert, Prometheus, Rule};
-use super::report::Report;
 use super::runbook::{Placeholders, Runbook, is_same_command};
 use super::testbed::Testbed;
 use super::verdict::{Finding, UNHEALTHY, Verdict};
+use crate::case::Report;
 
 /// The guaranteed time from a fault to its diagnosis.
 const DIAGNOSIS_MAX: Duration = Duration::from_secs(30);
@@ -68,6 +68,10 @@ pub(super) struct Drill {
     pub(super) testbed: Testbed,
     pub(super) inputs: Inputs,
     pub(super) report: Report,
+    /// Number of runbook commands that were run.
+    pub(super) commands: usize,
+    /// Whether the diagnosis has been clean after the remedy.
+    pub(super) is_mended: bool,
     pub(super) placeholders: Placeholders,
     prometheus: Prometheus,
     expected: Expected,
@@ -82,7 +86,6 @@ pub(super) struct Drill {
 impl Drill {
     /// Starts Prometheus beside a running cluster.
     pub(super) async fn open(
-        name: &str,
         testbed: Testbed,
         expected: Expected,
         inputs: &Inputs,
@@ -91,7 +94,9 @@ impl Drill {
         Ok(Drill {
             testbed,
             inputs: inputs.clone(),
-            report: Report::new(name),
+            report: Report::default(),
+            commands: 0,
+            is_mended: false,
             placeholders: Placeholders::default(),
             prometheus,
             expected,
@@ -131,7 +136,7 @@ impl Drill {
 
     async fn diagnose(&mut self) -> Result<(), String> {
         let Expected { cause: (problem, subject), consequences, .. } = self.expected;
-        self.report.cause = format!("{problem} {subject}");
+        self.report.figure("first finding", format!("{problem} {subject}"));
         let has_consequences = |first: &&Finding| {
             let listed = |name: &str| first.consequences.iter().any(|it| it.problem == name);
             consequences.iter().all(|consequence| listed(consequence.name()))
@@ -146,7 +151,7 @@ impl Drill {
             }
             if let Some(first) = verdict.first(problem, subject).filter(has_consequences) {
                 self.finding = first.clone();
-                self.report.diagnosed_s = Some(took.as_secs());
+                self.report.figure("doctor (s)", took.as_secs());
                 break;
             }
             sleep(POLL).await;
@@ -168,7 +173,7 @@ impl Drill {
                 return Err(format!("`coracle doctor --explain {name}` lacks `{check}`"));
             }
             let finished = operator.attempt_line(&self.placeholders.fill(&check)).await?;
-            self.report.commands += 1;
+            self.commands += 1;
             if !matches!(finished.code, Some(0 | UNHEALTHY)) {
                 self.report.check(Err(format!("a check of the runbook {name} fails:\n{finished}")));
             }
@@ -185,7 +190,7 @@ impl Drill {
         }
         let changed_at = Instant::now();
         let firing = self.wait_alert("does not fire", Alert::is_firing).await?;
-        self.report.alerted_s = Some(self.since.elapsed().as_secs());
+        self.report.figure("alert (s)", self.since.elapsed().as_secs());
         if firing.active_at != pending.active_at {
             return Err(format!("the alert of {problem} was reset before it fired"));
         }
@@ -277,14 +282,14 @@ impl Drill {
         }
         let before = self.fixes.len();
         self.fixes.retain(|fix| !is_same_command(&self.placeholders.fill(fix), &line));
-        self.report.commands += before - self.fixes.len();
+        self.commands += before - self.fixes.len();
         self.run_confirmed(&line).await
     }
 
     /// Runs the runbook's fixes, except those that were the printed command.
     pub(super) async fn run_fixes(&mut self) -> Result<(), String> {
         for fix in std::mem::take(&mut self.fixes) {
-            self.report.commands += 1;
+            self.commands += 1;
             self.run_confirmed(&self.placeholders.fill(&fix)).await?;
         }
         Ok(())
@@ -314,7 +319,8 @@ impl Drill {
             }
             sleep(POLL).await;
         }
-        self.report.mended_s = Some(self.since.elapsed().as_secs());
+        self.is_mended = true;
+        self.report.figure("mended (s)", self.since.elapsed().as_secs());
         match self.fixes.first() {
             Some(fix) => Err(format!("the case does not run the runbook's `{fix}`")),
             None => Ok(()),

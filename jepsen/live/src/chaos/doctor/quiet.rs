@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::inputs::Inputs;
 use super::prometheus::{JOB, Prometheus};
-use super::report::Report;
 use super::testbed::{self, Equipment, Layout, Testbed};
+use crate::case::Report;
 use crate::cluster::process::http_get;
 use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
 
@@ -38,12 +38,7 @@ const REPORTED_MAX: usize = 20;
 const POLL: Duration = Duration::from_secs(1);
 
 /// Runs the test in `dir` for `lasts`. Fails if the cluster or Prometheus does not start.
-pub(super) async fn run(
-    name: &str,
-    dir: &Path,
-    lasts: Duration,
-    inputs: &Inputs,
-) -> Result<Report, String> {
+pub(super) async fn run(dir: &Path, lasts: Duration, inputs: &Inputs) -> Result<Report, String> {
     if lasts < DURATION_MIN {
         return Err(format!("--quiet needs at least {DURATION_MIN:?}"));
     }
@@ -54,7 +49,7 @@ pub(super) async fn run(
     let layout = Layout::of(NODES, Equipment::Plain);
     let mut testbed = testbed::start(&inputs.program, dir, layout).await?;
     let load = CheckedLoad::start(testbed.cluster.client(), LOAD).await?;
-    let mut report = Report::new(name);
+    let mut report = Report::default();
     report.check(wait_settled(&testbed).await);
     let inputs = Inputs { is_real_time: true, ..inputs.clone() };
     let prometheus = Prometheus::start(&inputs, dir, &testbed.targets()).await?;
@@ -94,8 +89,7 @@ async fn roll(testbed: &mut Testbed, load: &CheckedLoad, lasts: Duration) -> Res
     for number in 1..=ROLLS {
         load.enter("steady");
         sleep_until(began + lasts * number / (ROLLS + 1)).await;
-        // Standard output carries the report.
-        eprintln!("rolling restart {number} of {ROLLS}");
+        testbed.say(&format!("rolling restart {number} of {ROLLS}"));
         load.enter("rolling restart");
         for at in 0..NODES {
             testbed.restart(at).await?;

@@ -2,26 +2,23 @@
 //! its fault needs.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::slow_disk::{self, Backing};
 use super::verdict::Verdict;
-use crate::chaos::clock::FakeClock;
-use crate::chaos::disk::Disk;
 use crate::chaos::names::{self, NameServers};
-use crate::chaos::net::{self, TestNet};
 use crate::cluster::operator::Operator;
-use crate::cluster::process::{NodeEnv, Setup};
+use crate::cluster::process::Setup;
+use crate::machines::net::TestNet;
+use crate::machines::{Hardware, Machines};
 use crate::testbed;
 
 /// Index of n3, which most faults hit. It is alone in its zone, so it votes in every shard.
 pub(super) const N3: usize = 2;
 /// Disk size: enough for a node's data in one case and its 64 MiB reserve.
-pub(super) const DISK_BYTES: u64 = 384 << 20;
+const DISK_BYTES: u64 = 384 << 20;
 
 const SHARDS: u32 = 3;
 /// Deadline for a clean diagnosis of a cluster without a fault, after a start or a restart.
@@ -66,7 +63,8 @@ pub(super) struct Layout {
     pub(super) settings: &'static [&'static str],
     /// Initial offset of all clocks in seconds.
     pub(super) clocks_s: i64,
-    /// Whether the nodes claim the release before, so that the cluster starts at that one's version.
+    /// Whether the nodes claim the release before, so that the cluster starts at that one's
+    /// version. Such a case is skipped without the binary of that release.
     pub(super) is_old: bool,
 }
 
@@ -76,23 +74,29 @@ impl Layout {
         Layout { nodes, equipment, settings: &[], clocks_s: 0, is_old: false }
     }
 
+    /// Returns the options of a node's machine.
+    fn hardware(self, at: usize, net: Option<TestNet>) -> Hardware {
+        let has_slow_disk = self.equipment == Equipment::SlowDisk && at == N3;
+        let has_disk = has_slow_disk || self.equipment == Equipment::Disks;
+        let has_clock =
+            matches!(self.equipment, Equipment::Clocks | Equipment::CredentialsAndClocks);
+        let (disk_bytes, clock_s) =
+            (has_disk.then_some(DISK_BYTES), has_clock.then_some(self.clocks_s));
+        Hardware { net, disk_bytes, has_slow_disk, clock_s, ..Hardware::default() }
+    }
+
     fn has_credentials(self) -> bool {
         matches!(self.equipment, Equipment::Credentials | Equipment::CredentialsAndClocks)
     }
 }
 
-pub(super) type Testbed = testbed::Testbed<Machines>;
+pub(super) type Testbed = testbed::Testbed<Extras>;
 
-/// The network, disks and clocks of the nodes.
-pub(super) struct Machines {
+/// The name servers, the credentials and the folder for backups of a cluster.
+pub(super) struct Extras {
     pub(super) dir: PathBuf,
-    equipment: Equipment,
-    net: Option<TestNet>,
+    layout: Layout,
     name_servers: Option<NameServers>,
-    pub(super) clocks: Vec<FakeClock>,
-    pub(super) disks: Vec<Disk>,
-    // Declared after `disks`, because it holds the image of one.
-    backing: Option<Backing>,
 }
 
 /// Starts and bootstraps a cluster. Writes only under `dir`.
@@ -102,25 +106,17 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
     let net = has_net.then(|| TestNet::build(nodes)).transpose()?;
     let named = net.filter(|_| equipment == Equipment::Names);
     let name_servers = named.map(|net| NameServers::start(net, dir)).transpose()?;
-    let (clocks, disks) = (Vec::new(), Vec::new());
-    let mut machines = Machines {
-        dir: dir.to_owned(),
-        equipment,
-        net,
-        name_servers,
-        clocks,
-        disks,
-        backing: None,
-    };
-    let envs = (0..nodes).map(|at| machines.prepare(at)).collect::<Result<_, _>>()?;
-    machines.set_clocks(layout.clocks_s)?;
+    let extras = Extras { dir: dir.to_owned(), layout, name_servers };
+    let (mut operator, mut flags) = (Operator::new(program, dir), Vec::new());
+    let mut machines = Machines::new(&operator);
+    for at in 0..nodes {
+        machines.add(layout.hardware(at, net))?;
+    }
     let mut settings: Vec<String> =
         SETTINGS.iter().chain(layout.settings).map(ToString::to_string).collect();
     if equipment == Equipment::Clocks {
-        settings.push(format!("backup.allow={}", machines.bucket().display()));
+        settings.push(format!("backup.allow={}", extras.bucket().display()));
     }
-    settings.extend(net.map(|_| "listen.insecure=true".to_owned()));
-    let (mut operator, mut flags) = (Operator::new(program, dir), Vec::new());
     operator.enter_folder("operator")?;
     operator.timeout = Some(COMMAND_TIMEOUT);
     if layout.has_credentials() {
@@ -128,8 +124,8 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
         operator.run_line("coracle cert new && cp node.pem operator.pem").await?;
         operator.credentials = Some(operator.file("operator.pem"));
         for at in 0..nodes {
-            machines.install(at, &operator.file("node.pem"))?;
-            flags.push(vec![machines.credentials_flag(at)]);
+            extras.install(at, &operator.file("node.pem"))?;
+            flags.push(vec![extras.credentials_flag(at)]);
         }
     }
     if named.is_some() {
@@ -143,15 +139,15 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
         let old = format!("--set=test.version={}.{}.0", env!("CARGO_PKG_VERSION_MAJOR"), minor - 1);
         flags.iter_mut().for_each(|flags| flags.push(old.clone()));
     }
-    let setup = Setup { nodes, shards: SHARDS, settings, envs, flags, ..Setup::default() };
-    Testbed::start(operator, setup, machines).await
+    let setup = Setup { shards: SHARDS, settings, flags, ..Setup::default() };
+    Testbed::start_on(machines, operator, setup, extras).await
 }
 
 impl Testbed {
     /// Adds a machine whose node would join the cluster, without starting it. Returns its index.
-    pub(super) fn add_machine(&mut self) -> Result<usize, String> {
-        let node_env = self.extras.prepare(self.cluster.len())?;
-        let at = self.cluster.add_with_env(node_env);
+    pub(super) fn add_spare(&mut self) -> Result<usize, String> {
+        let hardware = self.extras.layout.hardware(self.cluster.len(), self.machines.net().ok());
+        let at = self.add_machine(hardware)?;
         self.operator.endpoints = self.cluster.addresses();
         Ok(at)
     }
@@ -180,64 +176,11 @@ impl Testbed {
     }
 }
 
-impl Machines {
-    /// Prepares a node's address, directory, disk and clock.
-    fn prepare(&mut self, at: usize) -> Result<NodeEnv, String> {
-        let name = format!("n{}", at + 1);
-        let mut node_env = NodeEnv {
-            address: Ipv4Addr::new(127, 0, 1, at as u8 + 1),
-            dir: self.dir.join(&name),
-            log: self.dir.join(&name).with_extension("log"),
-            wrapper: Vec::new(),
-        };
-        match self.equipment {
-            Equipment::Network | Equipment::Names => {
-                (node_env.address, node_env.wrapper) = (net::address(at), self.net()?.wrapper(at));
-            }
-            Equipment::Disks => node_env.dir = self.add_disk(&self.dir.clone(), &name)?,
-            Equipment::SlowDisk if at == N3 => {
-                self.backing = Some(Backing::make(&self.dir, DISK_BYTES)?);
-                node_env.dir = self.add_disk(&slow_disk::folder(&self.dir), &name)?;
-            }
-            Equipment::Clocks | Equipment::CredentialsAndClocks => {
-                let clock = FakeClock::make(self.dir.join(&name).with_extension("clock"))?;
-                clock.check_supported()?;
-                node_env.wrapper = clock.wrapper();
-                self.clocks.push(clock);
-            }
-            Equipment::Plain | Equipment::SlowDisk | Equipment::Credentials => {}
-        }
-        Ok(node_env)
-    }
-
-    /// Creates a disk under `dir`, and returns a data directory on it.
-    fn add_disk(&mut self, dir: &Path, name: &str) -> Result<PathBuf, String> {
-        let disk = Disk::make(dir, name, DISK_BYTES)?;
-        disk.check_supported()?;
-        let data = disk.folder().join("data");
-        self.disks.push(disk);
-        Ok(data)
-    }
-
-    /// Returns the network between the nodes' namespaces.
-    pub(super) fn net(&self) -> Result<TestNet, String> {
-        self.net.ok_or_else(|| "the case's layout has no network".to_owned())
-    }
-
+impl Extras {
     /// Silences the first `servers` of the two name servers, and lets the others answer.
     pub(super) fn silence_name_servers(&self, servers: usize) -> Result<(), String> {
         self.name_servers.as_ref().ok_or("the case's layout has no names")?.silence(servers);
         Ok(())
-    }
-
-    /// Sets the offset of all clocks, which lets hours or days pass at once.
-    pub(super) fn set_clocks(&self, seconds: i64) -> Result<(), String> {
-        self.clocks.iter().try_for_each(|clock| clock.set(seconds))
-    }
-
-    /// Returns the file system below n3's disk.
-    pub(super) fn backing(&self) -> Result<&Backing, String> {
-        self.backing.as_ref().ok_or_else(|| "the case's layout has no slow disk".to_owned())
     }
 
     /// Returns the folder to which the nodes may write backups.

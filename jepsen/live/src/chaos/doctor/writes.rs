@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_client::Client;
 use futures_util::future::join_all;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
+
+use crate::testbed::noise::noise;
 
 /// Interval between the bursts of a flood.
 const BURST_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,11 +58,4 @@ pub(super) async fn fill(client: &Client, keys: u64, value_bytes: usize) -> Resu
         put.await.map_err(|error| format!("write the case's data: {error}"))?;
     }
     Ok(())
-}
-
-/// Returns random data, so that it does not compress.
-fn noise(seed: u64, bytes: usize) -> Bytes {
-    let mut value = vec![0; bytes];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut value);
-    value.into()
 }

@@ -5,83 +5,66 @@ use std::path::{Path, PathBuf};
 
 use coracle_storage_env::fs::faulty::SeededRng;
 
-use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::disk::{files, flip};
-use crate::chaos::testbed::{Target, Testbed};
+use super::{InjectError, Installed};
+use crate::chaos::target::Target;
+use crate::machines::disk::{files, flip};
+use crate::testbed::Testbed;
 
 const BITS: usize = 3;
 /// Length of the log tail left intact. The log format cannot distinguish corruption of the last
 /// batch from a torn write for up to half a second; this exceeds the data written in that time.
 const INTACT_TAIL: usize = 1 << 20;
 
-enum FileKind {
+/// The files in which bits flip.
+#[derive(Clone, Copy)]
+pub(super) enum FileKind {
     Log,
     State,
 }
 
-struct BitFlip(FileKind);
-
-pub(super) fn log() -> Box<dyn Fault> {
-    Box::new(BitFlip(FileKind::Log))
-}
-
-pub(super) fn state() -> Box<dyn Fault> {
-    Box::new(BitFlip(FileKind::State))
-}
-
-impl Fault for BitFlip {
-    fn install<'a>(
-        &'a mut self,
-        testbed: &'a mut Testbed,
-        target: &'a Target,
-    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
-        Box::pin(async move {
-            let (at, mut rng) = (target.at, SeededRng::new(target.seed));
-            let data = testbed.disks[at].folder().join("data");
-            let (folder, ending, spared) = match self.0 {
-                FileKind::Log => (PathBuf::from("log"), "log", INTACT_TAIL),
-                FileKind::State => (replica(testbed, target).await?, "sst", 0),
-            };
-            let folder = data.join(folder);
-            let runs = match self.0 {
-                FileKind::Log => false,
-                FileKind::State => {
-                    // Ensure that SST files exist and that all of them are in use.
-                    compact(testbed, target).await?;
-                    rng.one_in(2)
-                }
-            };
-            if !runs {
-                testbed.cluster.kill(at)?;
-            }
-            let mut files = files(&folder, ending);
-            let mut why = format!("no .{ending} file found");
-            while !files.is_empty() {
-                let file = files.swap_remove(rng.below(files.len() as u64) as usize);
-                match flip(&file, BITS, spared, &mut rng) {
-                    Err(small) => why = small,
-                    Ok(offset) => {
-                        let found = match runs {
-                            true => {
-                                format!("; immediate read: {:?}", compact(testbed, target).await)
-                            }
-                            false => String::new(),
-                        };
-                        let file = file.strip_prefix(&data).unwrap_or(&file).display();
-                        return Installed::confirmed(format!(
-                            "{file}, first at byte {offset}{found}"
-                        ));
+/// Flips bits in one file of the target.
+pub(super) async fn inject(
+    testbed: &mut Testbed,
+    target: &Target,
+    kind: FileKind,
+) -> Result<Installed, InjectError> {
+    let (at, mut rng) = (target.at, SeededRng::new(target.seed));
+    let data = testbed.machines.disks[at].folder().join("data");
+    let (folder, ending, spared) = match kind {
+        FileKind::Log => (PathBuf::from("log"), "log", INTACT_TAIL),
+        FileKind::State => (replica(testbed, target).await?, "sst", 0),
+    };
+    let folder = data.join(folder);
+    let runs = match kind {
+        FileKind::Log => false,
+        FileKind::State => {
+            // Ensure that SST files exist and that all of them are in use.
+            compact(testbed, target).await?;
+            rng.one_in(2)
+        }
+    };
+    if !runs {
+        testbed.cluster.kill(at)?;
+    }
+    let mut files = files(&folder, ending);
+    let mut why = format!("no .{ending} file found");
+    while !files.is_empty() {
+        let file = files.swap_remove(rng.below(files.len() as u64) as usize);
+        match flip(&file, BITS, spared, &mut rng) {
+            Err(small) => why = small,
+            Ok(offset) => {
+                let found = match runs {
+                    true => {
+                        format!("; immediate read: {:?}", compact(testbed, target).await)
                     }
-                }
+                    false => String::new(),
+                };
+                let file = file.strip_prefix(&data).unwrap_or(&file).display();
+                return Installed::confirmed(format!("{file}, first at byte {offset}{found}"));
             }
-            Err(why.into())
-        })
+        }
     }
-
-    fn heal<'a>(&'a mut self, _: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
-        // The cluster repairs the damage itself.
-        Box::pin(async { Ok(()) })
-    }
+    Err(why.into())
 }
 
 /// Returns the directory of the target's replica, relative to its data directory.

@@ -7,8 +7,9 @@ use coracle_client::{Client, Error, ErrorKind, NodeId, ShardId};
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
-use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::testbed::{NODES, Target, Testbed, zone_of};
+use super::{InjectError, Installed};
+use crate::chaos::target::{NODES, Target, zone_of};
+use crate::testbed::Testbed;
 use crate::testbed::moves::{Arcs, arcs, middle};
 
 /// Range of the random delay before the kill; it spans the steps of an operation.
@@ -16,60 +17,41 @@ const WORK_MS: u64 = 1_000;
 /// Time limit for retrying a request that conflicts with a shard map change.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-enum ReshapeKind {
+/// The operation during which a leader is killed.
+#[derive(Clone, Copy)]
+pub(super) enum Reshape {
     Move,
     Split,
     Merge,
 }
 
-struct Reshape(ReshapeKind);
-
-pub(super) fn moves() -> Box<dyn Fault> {
-    Box::new(Reshape(ReshapeKind::Move))
-}
-
-pub(super) fn split() -> Box<dyn Fault> {
-    Box::new(Reshape(ReshapeKind::Split))
-}
-
-pub(super) fn merge() -> Box<dyn Fault> {
-    Box::new(Reshape(ReshapeKind::Merge))
-}
-
-impl Fault for Reshape {
-    fn install<'a>(
-        &'a mut self,
-        testbed: &'a mut Testbed,
-        target: &'a Target,
-    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
-        Box::pin(async move {
-            let mut rng = SeededRng::new(target.seed);
-            let client = testbed.cluster.client().clone();
-            let begun = Instant::now();
-            let (shard, what) = loop {
-                match self.begin(&client, target, &mut rng).await {
-                    Ok(begun) => break begun,
-                    Err(BeginError::Conflict) if begun.elapsed() < RETRY_MAX => {
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                    Err(BeginError::Conflict) => {
-                        return Err("the shard map keeps changing".to_owned().into());
-                    }
-                    Err(BeginError::Failed(why)) => return Err(why.into()),
-                }
-            };
-            let after = Duration::from_millis(rng.below(WORK_MS));
-            tokio::time::sleep(after).await;
-            let leader = testbed.cluster.leaders().await.get(&shard).map(|leads| leads.at);
-            let leader = leader.unwrap_or(target.at);
-            testbed.cluster.kill(leader)?;
-            Installed::confirmed(format!("{what}; n{} killed after {after:.0?}", leader + 1))
-        })
-    }
-
-    fn heal<'a>(&'a mut self, _: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
+/// Begins an operation, and kills the leader of its shard after a random time.
+pub(super) async fn inject(
+    testbed: &mut Testbed,
+    target: &Target,
+    kind: Reshape,
+) -> Result<Installed, InjectError> {
+    let mut rng = SeededRng::new(target.seed);
+    let client = testbed.cluster.client().clone();
+    let begun = Instant::now();
+    let (shard, what) = loop {
+        match kind.begin(&client, target, &mut rng).await {
+            Ok(begun) => break begun,
+            Err(BeginError::Conflict) if begun.elapsed() < RETRY_MAX => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            Err(BeginError::Conflict) => {
+                return Err("the shard map keeps changing".to_owned().into());
+            }
+            Err(BeginError::Failed(why)) => return Err(why.into()),
+        }
+    };
+    let after = Duration::from_millis(rng.below(WORK_MS));
+    tokio::time::sleep(after).await;
+    let leader = testbed.cluster.leaders().await.get(&shard).map(|leads| leads.at);
+    let leader = leader.unwrap_or(target.at);
+    testbed.cluster.kill(leader)?;
+    Installed::confirmed(format!("{what}; n{} killed after {after:.0?}", leader + 1))
 }
 
 enum BeginError {
@@ -89,13 +71,13 @@ impl From<Error> for BeginError {
 impl Reshape {
     /// Starts the operation. Returns its shard and a description once it is recorded.
     async fn begin(
-        &self,
+        self,
         client: &Client,
         target: &Target,
         rng: &mut SeededRng,
     ) -> Result<(ShardId, String), BeginError> {
         let admin = client.admin();
-        if let ReshapeKind::Move = self.0 {
+        if let Reshape::Move = self {
             let holders = [&[target.at], &target.followers[..]].concat();
             // With two replicas in one zone, a zone failure would lose the majority.
             let is_apart = |from: usize, to: usize| {
@@ -120,7 +102,7 @@ impl Reshape {
             .nth(drawn)
             .map(|(id, arc)| (*id, *arc))
             .ok_or_else(|| BeginError::Failed("there are no shards".to_owned()))?;
-        if let ReshapeKind::Split = self.0 {
+        if let Reshape::Split = self {
             admin.split_shard(shard, SplitAt::Position(middle(start, end)), false).await?;
             return Ok((shard, format!("split of shard {shard}")));
         }

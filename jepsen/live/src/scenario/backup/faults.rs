@@ -8,14 +8,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use coracle_client::admin::{Job, JobKind, OperationState};
+use coracle_jepsen_check::ledger::contents::version_ms;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::version_ms;
+use super::extras::Run;
 use super::load::Load;
 use super::s3::S3;
-use super::testbed::Testbed;
 use crate::cluster::operator::now_ms;
-use crate::testbed::moves;
+use crate::testbed::{Testbed, moves};
 
 /// The nodes' flag at their first start.
 pub(super) const SLOW: &str = "--set=backup.rate=64KiB";
@@ -28,12 +28,12 @@ const CALM_DOWN: Duration = Duration::from_secs(2);
 /// Starts the continuous backup `main`. Returns the job of its base, and the time in which only the
 /// bucket was away.
 pub(super) async fn back_up(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     load: &Load,
     to: &str,
     s3: Option<&S3>,
 ) -> Result<(Job, Option<Range<Instant>>), String> {
-    let acknowledged = load.highest_version();
+    let acknowledged = load.ledgers.highest_version();
     let create = format!("backup create main --to {to} --continuous");
     let mut command = testbed.operator.spawn(&create)?;
     let is_uploading = |job: &Job| {
@@ -75,7 +75,7 @@ pub(super) async fn back_up(
 }
 
 /// Kills the controller, splits a shard, and merges two.
-async fn disturb(testbed: &mut Testbed, base: &Job) -> Result<(), String> {
+async fn disturb(testbed: &mut Testbed<Run>, base: &Job) -> Result<(), String> {
     let at = testbed.controller().await?;
     testbed.crash(at).await?;
     still_runs(testbed, base, &format!("killed the controller, n{}", at + 1)).await?;
@@ -96,7 +96,7 @@ async fn disturb(testbed: &mut Testbed, base: &Job) -> Result<(), String> {
 
 /// Pauses the bucket, kills all nodes in turn, and keeps it paused while nothing else happens.
 async fn pause_bucket(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     load: &Load,
     base: &Job,
     s3: &S3,
@@ -116,7 +116,7 @@ async fn pause_bucket(
 
 /// Kills each node in turn, and restarts it with `flags`. The base `during` must outlast that.
 async fn crash_all(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     flags: &[&str],
     during: Option<&Job>,
 ) -> Result<(), String> {
@@ -132,7 +132,7 @@ async fn crash_all(
 }
 
 /// Fails unless the base still has its version and an arc to upload after a fault.
-async fn still_runs(testbed: &Testbed, base: &Job, fault: &str) -> Result<(), String> {
+async fn still_runs(testbed: &Testbed<Run>, base: &Job, fault: &str) -> Result<(), String> {
     let job = testbed.wait_for_job(JobKind::Backup, "it is listed", |_| true).await?;
     if job.has_ended() || job.version != base.version || job.parts_done >= job.parts_all {
         return Err(format!("{fault}, but base {} no longer uploads: {job:?}", base.version));

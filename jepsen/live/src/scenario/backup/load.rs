@@ -1,18 +1,19 @@
-//! Writes to several keyspaces, and records each write in the ledger and each request's timing.
+//! Writes to several keyspaces, and records each request in a ledger.
+//!
+//! Writes go to *units*: sets of keys in one entity, which one client writes one request at a time.
+//! A write of unknown outcome may be applied at any later time, so it is the last of its unit.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Client, EntityRule, Error, Keyspace, Operation, Outcome};
+use coracle_client::{Client, EntityRule, Outcome};
+use coracle_jepsen_check::ledger::{Change, Ledger, Request, Stop, Writers};
 use coracle_storage_env::fs::faulty::SeededRng;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use parking_lot::Mutex;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
-
-use super::ledger::{Change, Ledger, Write};
+use tokio::time::sleep;
 
 /// The keyspace that exists from the start.
 pub(super) const DEFAULT: &str = "default";
@@ -41,25 +42,19 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Puts in flight while a keyspace is filled.
 const FILL_IN_FLIGHT: usize = 16;
 
-/// One request of the load.
-pub(super) struct Request {
-    pub(super) began: Instant,
-    pub(super) took: Duration,
-    pub(super) error: Option<String>,
-}
-
+/// The record of all requests.
 #[derive(Default)]
-struct Shared {
-    ledger: Mutex<Ledger>,
-    requests: Mutex<Vec<Request>>,
-    is_impatient: AtomicBool,
-    is_stopped: AtomicBool,
+pub(super) struct Ledgers {
+    /// The writes to each of the [`KEYSPACES`].
+    writes: [Ledger; KEYSPACES.len()],
+    reads: Ledger,
 }
 
 /// The running writers. Dropping it stops them.
 pub(super) struct Load {
-    shared: Arc<Shared>,
-    writers: JoinSet<()>,
+    pub(super) ledgers: Arc<Ledgers>,
+    is_impatient: Arc<AtomicBool>,
+    writers: Writers,
 }
 
 /// Returns a random value of hex digits.
@@ -68,92 +63,118 @@ pub(super) fn value(rng: &mut SeededRng, bytes: usize) -> Bytes {
     words.concat().into()
 }
 
-/// Writes these keys, each as a unit of its own.
+/// Puts these keys.
 pub(super) async fn fill(
     client: &Client,
-    keyspace: &'static str,
+    keyspace: &str,
     entries: Vec<(String, Bytes)>,
-    ledger: &mut Ledger,
+    ledgers: &Ledgers,
 ) -> Result<(), String> {
-    let handle = &client.keyspace(keyspace);
+    let (handle, ledger) = (&client.keyspace(keyspace), ledgers.of(keyspace));
     let puts = stream::iter(entries).map(|(key, value)| async move {
-        let written = handle.put(key.clone(), value.clone()).timeout(4 * TIMEOUT).await;
-        written.map(|written| (key, value, written.version.0))
+        ledger.write(handle, &key, Change::put(value), Some(4 * TIMEOUT)).await.map(drop)
     });
-    let written = puts.buffer_unordered(FILL_IN_FLIGHT).try_collect::<Vec<_>>().await;
-    for (key, value, version) in written.map_err(|error| format!("fill {keyspace}: {error}"))? {
-        let changes = vec![(key.clone(), Change::Put { value, ttl_ms: None })];
-        ledger.record(keyspace, &key, Write { changes, version: Some(version) });
-    }
-    Ok(())
+    let written = puts.buffer_unordered(FILL_IN_FLIGHT).try_collect::<()>().await;
+    written.map_err(|error| format!("fill {keyspace}: {error}"))
 }
 
-impl Load {
-    /// Starts the writers, which add to `ledger`.
-    pub(super) fn start(client: &Client, ledger: Ledger, seed: u64) -> Load {
-        let shared = Arc::new(Shared { ledger: Mutex::new(ledger), ..Shared::default() });
-        let mut writers = JoinSet::new();
-        for number in 0..WRITERS {
-            let rng = coracle_jepsen_check::rng::of(seed, &format!("writer {number}"));
-            writers.spawn(write_until_stopped(client.clone(), number, rng, Arc::clone(&shared)));
+impl Ledgers {
+    /// Returns the ledger of a keyspace's writes.
+    pub(super) fn of(&self, keyspace: &str) -> &Ledger {
+        let at = KEYSPACES.iter().position(|(name, _)| *name == keyspace);
+        &self.writes[at.expect("the load writes only its own keyspaces")]
+    }
+
+    /// Returns all reads and writes, and a batch once.
+    pub(super) fn requests(&self) -> Vec<Request> {
+        let mut requests: Vec<Request> = Vec::new();
+        for ledger in self.writes.iter().chain([&self.reads]) {
+            requests.extend(ledger.record().values().flatten().cloned());
         }
-        Load { shared, writers }
+        requests.sort_by_key(|request| request.began);
+        requests.dedup_by(|one, other| one.began == other.began && one.fate == other.fate);
+        requests
+    }
+
+    /// Returns the versions of the acknowledged writes.
+    pub(super) fn versions(&self) -> BTreeSet<u64> {
+        let mut versions = BTreeSet::new();
+        for ledger in &self.writes {
+            let record = ledger.record();
+            versions
+                .extend(record.values().flatten().filter_map(Request::ack).map(|it| it.version));
+        }
+        versions
     }
 
     /// Returns the highest version that was acknowledged so far.
     pub(super) fn highest_version(&self) -> u64 {
-        self.shared.ledger.lock().highest_version()
+        self.versions().pop_last().unwrap_or(0)
+    }
+}
+
+impl Load {
+    /// Starts the writers, which add to `ledgers`.
+    pub(super) fn start(client: &Client, ledgers: Ledgers, seed: u64) -> Load {
+        let (ledgers, is_impatient) = (Arc::new(ledgers), Arc::new(AtomicBool::new(false)));
+        let mut writers = Writers::default();
+        for number in 0..WRITERS {
+            let rng = coracle_jepsen_check::rng::of(seed, &format!("writer {number}"));
+            let (ledgers, is_impatient) = (ledgers.clone(), is_impatient.clone());
+            writers.spawn(|stop| write(client.clone(), number, rng, ledgers, is_impatient, stop));
+        }
+        Load { ledgers, is_impatient, writers }
     }
 
     /// Makes half of the writers give up early, or wait as usual.
     pub(super) fn set_impatient(&self, is_impatient: bool) {
-        self.shared.is_impatient.store(is_impatient, Ordering::Relaxed);
+        self.is_impatient.store(is_impatient, Ordering::Relaxed);
     }
 
-    /// Waits for the requests in flight, and returns the records.
-    pub(super) async fn stop(self) -> (Ledger, Vec<Request>) {
-        let Load { shared, writers } = self;
-        shared.is_stopped.store(true, Ordering::Relaxed);
-        writers.join_all().await;
-        let ledger = std::mem::take(&mut *shared.ledger.lock());
-        let requests = std::mem::take(&mut *shared.requests.lock());
-        (ledger, requests)
+    /// Waits for the requests in flight, and returns the record.
+    pub(super) async fn stop(self) -> Arc<Ledgers> {
+        self.writers.stop().await;
+        self.ledgers
     }
 }
 
-async fn write_until_stopped(
+async fn write(
     client: Client,
     number: usize,
     mut rng: SeededRng,
-    shared: Arc<Shared>,
+    ledgers: Arc<Ledgers>,
+    is_impatient: Arc<AtomicBool>,
+    stop: Stop,
 ) {
     let name = KEYSPACES[number % KEYSPACES.len()].0;
-    let keyspace = client.keyspace(name);
+    let (keyspace, ledger) = (client.keyspace(name), ledgers.of(name));
     let (mut units, mut next): (Vec<u64>, u64) = ((0..UNITS).collect(), UNITS);
-    while !shared.is_stopped.load(Ordering::Relaxed) {
+    while !stop.is_set() {
         sleep(PAUSE).await;
         let slot = rng.below(UNITS) as usize;
         let unit = format!("w{number}u{:05}", units[slot]);
         let changes = draw(name, &unit, units[slot], &mut rng);
-        let is_impatient = number < WRITERS / 2 && shared.is_impatient.load(Ordering::Relaxed);
-        let timeout = if is_impatient { SHORT_TIMEOUT } else { TIMEOUT };
-        let began = Instant::now();
-        let error = if rng.one_in(5) {
-            keyspace.get(changes[0].0.clone()).timeout(timeout).await.err()
-        } else {
-            let result = send(&keyspace, &changes, timeout).await;
-            if !result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied) {
-                let version = result.as_ref().ok().copied();
-                shared.ledger.lock().record(name, &unit, Write { changes, version });
-                // Units also retire at random, so that old writes remain to be compared.
-                if version.is_none() || rng.one_in(10) {
-                    (units[slot], next) = (next, next + 1);
-                }
+        let is_short = number < WRITERS / 2 && is_impatient.load(Ordering::Relaxed);
+        let timeout = if is_short { SHORT_TIMEOUT } else { TIMEOUT };
+        if rng.one_in(5) {
+            // The ledger has the result.
+            let _ = ledgers.reads.read(&keyspace, &changes[0].0, Some(timeout)).await;
+            continue;
+        }
+        let result = match changes.as_slice() {
+            [(key, change)] => {
+                ledger.write(&keyspace, key, change.clone(), Some(timeout)).await.map(drop)
             }
-            result.err()
+            changes => ledger.write_batch(&keyspace, changes, timeout).await,
         };
-        let (took, error) = (began.elapsed(), error.map(|error| error.to_string()));
-        shared.requests.lock().push(Request { began, took, error });
+        let retires = match result {
+            // Units also retire at random, so that old writes remain to be compared.
+            Ok(()) => rng.one_in(10),
+            Err(error) => error.outcome() != Outcome::NotApplied,
+        };
+        if retires {
+            (units[slot], next) = (next, next + 1);
+        }
     }
 }
 
@@ -180,41 +201,4 @@ fn draw(keyspace: &str, unit: &str, number: u64, rng: &mut SeededRng) -> Vec<(St
         (key, change)
     };
     keys.into_iter().map(change).collect()
-}
-
-/// Sends one change as a plain request, or several as a batch. Returns the version.
-async fn send(
-    keyspace: &Keyspace,
-    changes: &[(String, Change)],
-    timeout: Duration,
-) -> Result<u64, Error> {
-    let [(key, change)] = changes else {
-        let outcome = keyspace.batch(changes.iter().map(operation)).timeout(timeout).await?;
-        return Ok(outcome.applied.expect("a batch without conditions is applied").0);
-    };
-    let written = match change {
-        Change::Put { value, ttl_ms } => {
-            let put = keyspace.put(key.clone(), value.clone()).timeout(timeout);
-            match ttl_ms {
-                Some(ms) => put.ttl(Duration::from_millis(*ms)).await?,
-                None => put.await?,
-            }
-        }
-        Change::Delete => keyspace.delete(key.clone()).timeout(timeout).await?,
-        Change::Increment(by) => {
-            keyspace.increment(key.clone(), *by).timeout(timeout).await?.written
-        }
-    };
-    Ok(written.version.0)
-}
-
-fn operation((key, change): &(String, Change)) -> Operation {
-    match change {
-        Change::Put { value, ttl_ms: None } => Operation::put(key.clone(), value.clone()),
-        Change::Put { value, ttl_ms: Some(ms) } => {
-            Operation::put(key.clone(), value.clone()).ttl(Duration::from_millis(*ms))
-        }
-        Change::Delete => Operation::delete(key.clone()),
-        Change::Increment(by) => Operation::increment(key.clone(), *by),
-    }
 }

@@ -9,8 +9,8 @@ use futures_util::TryStreamExt;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::extras::{POLL, newest_job};
 use super::load::KEYSPACES;
-use super::testbed::{POLL, newest_job};
 
 /// Timeout of a probe, so that a dead node delays the next one only briefly.
 const TIMEOUT: Duration = Duration::from_millis(500);

@@ -4,9 +4,9 @@
 use coracle_client::Client;
 use coracle_client::admin::{Job, JobKind, OperationState};
 
+use super::extras::Run;
 use super::prober::Probers;
-use super::testbed::Testbed;
-use crate::testbed::moves;
+use crate::testbed::{Testbed, moves};
 
 /// Nodes and shards of the new cluster. The old one has more of both.
 const NODES: usize = 3;
@@ -18,7 +18,7 @@ const RATE: &str = "1MiB";
 /// Replaces the cluster `cluster_id` by one restored from a backup. `location` is its URL with the
 /// key file, and `source` also names the base. `old` is a client of the lost cluster.
 pub(super) async fn recover(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     (location, source): (&str, &str),
     cluster_id: &str,
     old: &Client,
@@ -39,7 +39,7 @@ pub(super) async fn recover(
     Ok(())
 }
 
-async fn form_cluster(testbed: &mut Testbed, continues: &str) -> Result<(), String> {
+async fn form_cluster(testbed: &mut Testbed<Run>, continues: &str) -> Result<(), String> {
     (0..NODES).try_for_each(|at| testbed.cluster.restart(at))?;
     for at in 0..NODES {
         testbed.cluster.wait_listening(at).await?;
@@ -54,7 +54,7 @@ async fn form_cluster(testbed: &mut Testbed, continues: &str) -> Result<(), Stri
     Ok(())
 }
 
-async fn restore_under_kills(testbed: &mut Testbed, restore: &str) -> Result<(), String> {
+async fn restore_under_kills(testbed: &mut Testbed<Run>, restore: &str) -> Result<(), String> {
     let mut command = testbed.operator.spawn(restore)?;
     let has_begun = |job: &Job| job.bytes_done > 0;
     let begun = tokio::select! {

@@ -12,9 +12,10 @@ use coracle_client::Keyspace;
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::sleep;
 
+use super::extras::Run;
 use super::load::{ORDERS, value};
-use super::testbed::Testbed;
 use crate::cluster::operator::Running;
+use crate::testbed::Testbed;
 use crate::testbed::contents::{Allowed, Contents, disallowed, exactly, scan};
 
 /// Keys that are deleted, and as many that are changed or added.
@@ -26,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 /// Deletes, changes and adds keys. Returns the deleted ones and the others.
 pub(super) async fn spoil(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     base: &Contents,
 ) -> Result<(Vec<String>, Vec<String>), String> {
     let (orders, rng) = (testbed.cluster.client().keyspace(ORDERS), &mut testbed.extras.rng);
@@ -48,7 +49,7 @@ pub(super) async fn spoil(
 
 /// Restores `orders`, which held `base` at the backup's version, in place.
 pub(super) async fn in_place(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     source: &str,
     base: &Contents,
     is_exact: bool,

@@ -5,24 +5,26 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::Keys;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, Consistency};
+use coracle_jepsen_check::ledger::Request;
+use coracle_jepsen_check::ledger::contents::{self, Source};
 use coracle_proto::reason::Reason;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{Ledger, Source};
-use super::load::{DEFAULT, KEYSPACES, Load, ORDERS, Request, SENSORS, fill, value};
+use super::extras::{self, KEY_FILE, POLL, Run};
+use super::load::{DEFAULT, KEYSPACES, Ledgers, Load, ORDERS, SENSORS, fill, value};
 use super::retry::RawPut;
 use super::s3::{BUCKET, S3};
-use super::testbed::{self, KEY_FILE, POLL, Run, Testbed};
 use super::{faults, reading, recovery, repairs};
 use crate::cluster::operator::{Operator, now_ms};
 use crate::cluster::process::Setup;
-use crate::testbed::Quantiles;
 use crate::testbed::contents::{Contents, scan};
+use crate::testbed::{Quantiles, Testbed};
 
 /// Size of the original cluster. With more nodes than replicas, merges also move replicas.
 const NODES: usize = 4;
@@ -50,7 +52,7 @@ struct Target {
 
 /// What the clients know about the backup.
 struct Known {
-    ledger: Ledger,
+    ledgers: Arc<Ledgers>,
     version: u64,
 }
 
@@ -78,17 +80,17 @@ pub(super) async fn run(operator: Operator, run: Run, weed: Option<&Path>) -> Re
         variables: target.variables(),
         ..Setup::default()
     };
-    let mut testbed = testbed::start(operator, setup, run).await?;
+    let mut testbed = extras::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &target).await;
     Ok(testbed.finish(steps))
 }
 
-async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
+async fn steps(testbed: &mut Testbed<Run>, target: &Target) -> Result<(), String> {
     let client = testbed.new_client()?;
-    let mut ledger = prepare(testbed, &client).await?;
+    let ledgers = prepare(testbed, &client).await?;
     let raw_put = RawPut::new(1);
-    raw_put.apply(testbed.cluster.address(0), &mut ledger).await?;
-    let load = Load::start(&client, ledger, testbed.extras.seed);
+    raw_put.apply(testbed.cluster.address(0), ledgers.of(DEFAULT)).await?;
+    let load = Load::start(&client, ledgers, testbed.extras.seed);
     // Gives the base some writes of unknown outcome, and replicas that have recovered.
     load.set_impatient(true);
     sleep(Duration::from_secs(if testbed.extras.quick { 2 } else { 8 })).await;
@@ -96,12 +98,12 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
     testbed.crash(at).await?;
 
     let (job, outage) = faults::back_up(testbed, &load, &target.to, target.s3.as_ref()).await?;
-    let (ledger, requests) = load.stop().await;
+    let ledgers = load.stop().await;
     if let Some(outage) = outage {
-        check_outage(testbed, &requests, outage);
+        check_outage(testbed, &ledgers.requests(), outage);
     }
-    wait_for_deltas(testbed, ledger.highest_version()).await?;
-    let (known, url) = (Known { ledger, version: job.version }, format!("{}/main", target.to));
+    wait_for_deltas(testbed, ledgers.highest_version()).await?;
+    let (known, url) = (Known { ledgers, version: job.version }, format!("{}/main", target.to));
     let bases = reading::bases(&url, target.variables(), &target.keys).await?;
     let base = bases.last().ok_or("the bucket has no complete base")?;
     let is_as_reported =
@@ -125,7 +127,7 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
 }
 
 /// Waits until the deltas reach a version, and checks that the faults left no gap.
-async fn wait_for_deltas(testbed: &mut Testbed, version: u64) -> Result<(), String> {
+async fn wait_for_deltas(testbed: &mut Testbed<Run>, version: u64) -> Result<(), String> {
     let deadline = Instant::now() + DELTAS_TIMEOUT;
     loop {
         let listed = testbed.cluster.client().admin().backups().list().await;
@@ -143,11 +145,11 @@ async fn wait_for_deltas(testbed: &mut Testbed, version: u64) -> Result<(), Stri
 
 /// Restores `orders` as it was amid the faults, and after the last write.
 async fn restore_moments(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     mut known: Known,
     location: &str,
 ) -> Result<(), String> {
-    let last = known.ledger.highest_version();
+    let last = known.ledgers.highest_version();
     for (name, version) in [("orders-amid", known.version.midpoint(last)), ("orders-last", last)] {
         let restore = format!("restore {location} --at {version} -k {ORDERS} --as {name}");
         testbed.operator.run(&restore).await?;
@@ -158,53 +160,55 @@ async fn restore_moments(
 }
 
 /// Creates the keyspaces, and writes keys that never change.
-async fn prepare(testbed: &mut Testbed, client: &Client) -> Result<Ledger, String> {
+async fn prepare(testbed: &mut Testbed<Run>, client: &Client) -> Result<Ledgers, String> {
     for (name, entity_rule) in KEYSPACES.into_iter().filter(|(name, _)| *name != DEFAULT) {
         let new = NewKeyspace { entity_rule, ..NewKeyspace::new(name) };
         let created = client.admin().create_keyspace(new).await;
         created.map_err(|error| format!("create {name}: {error}"))?;
     }
-    let (mib, mut ledger) = (if testbed.extras.quick { 16 } else { 40 }, Ledger::default());
+    let (mib, ledgers) = (if testbed.extras.quick { 16 } else { 40 }, Ledgers::default());
     let ballast =
         (SENSORS, (mib << 20) / BALLAST_VALUE_BYTES, BALLAST_VALUE_BYTES, BALLAST_ENTITIES);
     for (name, count, bytes, entities) in [ballast, (ORDERS, 400, 1 << 10, 100)] {
         let key = |number: usize| format!("fixed{:03}/{number}", number % entities);
         let entry = |number| (key(number), value(&mut testbed.extras.rng, bytes));
-        fill(client, name, (0..count).map(entry).collect(), &mut ledger).await?;
+        fill(client, name, (0..count).map(entry).collect(), &ledgers).await?;
     }
     testbed.say(&format!("wrote {mib} MiB to {NODES} nodes and {SHARDS} shards"));
-    Ok(ledger)
+    Ok(ledgers)
 }
 
 /// Checks the requests that began while only the bucket was away.
-fn check_outage(testbed: &mut Testbed, requests: &[Request], outage: Range<Instant>) {
+fn check_outage(testbed: &mut Testbed<Run>, requests: &[Request], outage: Range<Instant>) {
     let during: Vec<&Request> = requests.iter().filter(|it| outage.contains(&it.began)).collect();
+    let took = |request: &&Request| request.ended - request.began;
     let problem = |request: &&Request| {
-        let slow = (request.took > WAIT_MAX).then(|| format!("took {:?}", request.took));
-        request.error.clone().or(slow)
+        let slow = (took(request) > WAIT_MAX).then(|| format!("took {:?}", took(request)));
+        request.error().map(str::to_owned).or(slow)
     };
     let mut problems: Vec<String> = during.iter().filter_map(problem).collect();
     problems.extend(during.is_empty().then(|| "no request began".to_owned()));
-    let took: Vec<Duration> = during.iter().map(|request| request.took).collect();
+    let took: Vec<Duration> = during.iter().map(took).collect();
     let (count, latency) = (took.len(), Quantiles::of(&took));
     let claim = format!("without the bucket, none of {count} requests failed or waited: {latency}");
     testbed.check(&claim, &problems);
 }
 
-fn check_base(testbed: &mut Testbed, known: &Known, records: &BTreeMap<String, Contents>) {
-    let Known { ledger, version } = known;
+fn check_base(testbed: &mut Testbed<Run>, known: &Known, records: &BTreeMap<String, Contents>) {
+    let Known { ledgers, version } = known;
     let differences = |version: u64| -> Vec<String> {
         let of_keyspace = |name: &str| {
             let found = records.get(name).cloned().unwrap_or_default();
-            let lines = ledger.differences(name, version, Source::Base, &found);
+            let record = ledgers.of(name).record();
+            let lines = contents::differences(&record, version, Source::Backup, &found);
             lines.iter().map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
         };
         KEYSPACES.iter().flat_map(|(name, _)| of_keyspace(name)).collect()
     };
-    let mut versions: Vec<u64> = ledger.writes().filter_map(|write| write.version).collect();
-    versions.sort_unstable();
+    let versions: Vec<u64> = ledgers.versions().into_iter().collect();
     let (before, all) = (versions.partition_point(|own| own <= version), versions.len());
-    let (after, unknown) = (all - before, ledger.writes().count() - all);
+    let (after, unknown) =
+        (all - before, ledgers.requests().into_iter().filter(Request::is_unknown).count());
     testbed.say(&format!("writes: {before} up to V, {after} later, {unknown} of unknown outcome"));
     let count: usize = records.values().map(Contents::len).sum();
     let claim = format!("the base's {count} records equal the ledger at V");
@@ -221,7 +225,7 @@ fn check_base(testbed: &mut Testbed, known: &Known, records: &BTreeMap<String, C
 
 /// Describes how the keyspace `name` differs from what `original` held at V.
 async fn restored_differences(
-    testbed: &Testbed,
+    testbed: &Testbed<Run>,
     known: &Known,
     original: &str,
     name: &str,
@@ -230,12 +234,13 @@ async fn restored_differences(
     // The scan's version, which decides what has expired, may lie ahead by a clock bound.
     let read_by_ms = now_ms() + coracle_proto::limits::CLOCK_BOUND.as_millis() as u64;
     let source = Source::Restored { read_by_ms };
-    let differences = known.ledger.differences(original, known.version, source, &found);
+    let differences =
+        contents::differences(&known.ledgers.of(original).record(), known.version, source, &found);
     Ok((found, differences))
 }
 
 async fn check_restored(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     known: &Known,
     original: &str,
     name: &str,
@@ -255,7 +260,7 @@ async fn check_restored(
 
 /// Checks that a retry from before V is refused, and that the load's client carries on.
 async fn check_clients(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     old: &Client,
     raw_put: &RawPut,
     version: u64,
@@ -284,7 +289,7 @@ async fn check_clients(
 
 /// Restores `orders` under another name, which must leave the living keyspace alone.
 async fn restore_beside(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Run>,
     known: &Known,
     source: &str,
     base: &Contents,

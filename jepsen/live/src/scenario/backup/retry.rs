@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_jepsen_check::ledger::{Ack, Change, Fate, Ledger};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::{PutRequest, RequestId};
 use tonic::transport::Endpoint;
 
-use super::ledger::{Change, Ledger, Write};
 use super::load::DEFAULT;
 use crate::cluster::operator::now_ms;
 
@@ -34,13 +34,13 @@ impl RawPut {
     }
 
     /// Sends it twice to the original cluster, which must apply it once, and records it.
-    pub(super) async fn apply(&self, address: &str, ledger: &mut Ledger) -> Result<(), String> {
+    pub(super) async fn apply(&self, address: &str, ledger: &Ledger) -> Result<(), String> {
+        let began = ledger.begin(KEY, Change::put(VALUE).effect());
         let (first, second) = (self.send(address).await?, self.send(address).await?);
-        if first.is_err() || first != second {
+        let Some(version) = first.ok().filter(|_| first == second) else {
             return Err(format!("a raw put and its retry returned {first:?} and {second:?}"));
-        }
-        let changes = vec![(KEY.to_owned(), Change::Put { value: VALUE, ttl_ms: None })];
-        ledger.record(DEFAULT, KEY, Write { changes, version: first.ok() });
+        };
+        ledger.end(KEY, began, Fate::Acknowledged(Ack { version, ..Ack::default() }));
         Ok(())
     }
 

@@ -15,13 +15,13 @@ use coracle_backup::base::Base;
 use coracle_client::ErrorKind;
 
 use super::damage::{self, Case, Data, Objects, Verdict};
+use super::extras::{self, KEY_FILE, Run};
 use super::forgery::forge;
-use super::ledger::Ledger;
-use super::load::{DEFAULT, fill, value};
+use super::load::{DEFAULT, Ledgers, fill, value};
 use super::reading;
-use super::testbed::{self, KEY_FILE, Run, Testbed};
 use crate::cluster::operator::{Finished, Operator};
 use crate::cluster::process::Setup;
+use crate::testbed::Testbed;
 use crate::testbed::contents::{Allowed, Contents, disallowed, scan};
 
 const SHARDS: u32 = 2;
@@ -55,12 +55,12 @@ pub(super) async fn run(operator: Operator, run: Run) -> Result<bool, String> {
     let folder = run.create_folder()?;
     let settings = vec![format!("backup.allow={folder}")];
     let setup = Setup { nodes: 1, shards: SHARDS, settings, ..Setup::default() };
-    let mut testbed = testbed::start(operator, setup, run).await?;
+    let mut testbed = extras::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &folder).await;
     Ok(testbed.finish(steps))
 }
 
-async fn steps(testbed: &mut Testbed, folder: &str) -> Result<(), String> {
+async fn steps(testbed: &mut Testbed<Run>, folder: &str) -> Result<(), String> {
     let plain = Sample::create(testbed, folder, "plain", &Keys::default()).await?;
     plain.damage_all(testbed, Vec::new()).await?;
 
@@ -78,7 +78,7 @@ async fn steps(testbed: &mut Testbed, folder: &str) -> Result<(), String> {
 impl Sample {
     /// Writes data and takes a base, twice. The node must encrypt with `keys`.
     async fn create(
-        testbed: &mut Testbed,
+        testbed: &mut Testbed<Run>,
         folder: &str,
         name: &str,
         keys: &Keys,
@@ -89,7 +89,7 @@ impl Sample {
                 |number| (format!("key{number}"), value(&mut testbed.extras.rng, VALUE_BYTES));
             let entries: Vec<_> = (0..KEYS).map(entry).collect();
             allowed.extend(entries.iter().cloned().map(|(key, value)| (key, vec![Some(value)])));
-            fill(testbed.cluster.client(), DEFAULT, entries, &mut Ledger::default()).await?;
+            fill(testbed.cluster.client(), DEFAULT, entries, &Ledgers::default()).await?;
             testbed.operator.run(&format!("backup create {name} --to {folder}")).await?;
         }
         // The node must not touch the folder while it is damaged.
@@ -110,7 +110,7 @@ impl Sample {
 
     /// Plans the cases with forged objects. A forged base must be readable with its own key, which
     /// also shows that wrong data are noticed.
-    async fn forgeries(&self, testbed: &mut Testbed) -> Result<Vec<Case>, String> {
+    async fn forgeries(&self, testbed: &mut Testbed<Run>) -> Result<Vec<Case>, String> {
         let foreign = testbed.extras.create_key(FOREIGN_KEY_FILE)?;
         let mut cases = Vec::new();
         for (kind, keys, flags) in [
@@ -130,7 +130,7 @@ impl Sample {
     }
 
     /// Tries the intact backup, each planned damage, and the `extra` cases.
-    async fn damage_all(&self, testbed: &mut Testbed, extra: Vec<Case>) -> Result<(), String> {
+    async fn damage_all(&self, testbed: &mut Testbed<Run>, extra: Vec<Case>) -> Result<(), String> {
         let bases = [self.older.folder(), self.newest.folder()];
         let mut cases = vec![Case { kind: "intact", edits: Vec::new() }];
         cases.extend(damage::plan(
@@ -164,13 +164,13 @@ impl Sample {
         self.store(&self.objects)
     }
 
-    async fn verify(&self, testbed: &Testbed) -> Result<Outcome, String> {
+    async fn verify(&self, testbed: &Testbed<Run>) -> Result<Outcome, String> {
         let finished = testbed.operator.attempt(&format!("backup verify {}", self.source)).await?;
         let data = (finished.code == Some(0)).then_some(Data::Verified);
         Ok((finished, data))
     }
 
-    async fn export(&self, testbed: &mut Testbed, source: &str) -> Result<Outcome, String> {
+    async fn export(&self, testbed: &mut Testbed<Run>, source: &str) -> Result<Outcome, String> {
         let arguments = format!("backup export {source} {EXPORT_FILE}");
         let finished = testbed.operator.attempt(&arguments).await?;
         let path = testbed.operator.file(EXPORT_FILE);
@@ -184,7 +184,7 @@ impl Sample {
     }
 
     /// Restores into a new keyspace, reads it, and deletes it.
-    async fn restore(&self, testbed: &mut Testbed) -> Result<Outcome, String> {
+    async fn restore(&self, testbed: &mut Testbed<Run>) -> Result<Outcome, String> {
         let name = format!("copy-{:x}", testbed.extras.rng.next_u64());
         let arguments = format!("restore {} -k {DEFAULT} --as {name}", self.source);
         let finished = testbed.operator.attempt(&arguments).await?;

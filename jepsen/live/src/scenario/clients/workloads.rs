@@ -9,6 +9,7 @@ use coracle_client::testing::conformance::{Failure, Handle};
 use coracle_client::{Client, Outcome, Version};
 use coracle_jepsen_check::checker::search;
 use coracle_jepsen_check::history::{EventKind, Recorder};
+use coracle_jepsen_check::ledger::Ledger;
 use coracle_jepsen_check::situation::Coverage;
 use coracle_jepsen_check::trace::{Detail, Trace};
 use coracle_jepsen_check::workload::register::{Caller, Load, Worker};
@@ -17,7 +18,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::testbed::counters::{self, Acked, INCREMENT_TIMEOUT};
+use crate::testbed::counters;
 
 /// Number of counters, and of increments in flight.
 const COUNTERS: usize = 8;
@@ -40,11 +41,9 @@ pub(super) struct Workloads {
     writer: Handle,
     /// A client in another process than `writer`.
     reader: Handle,
-    counters: Vec<Mutex<Acked>>,
-    unknown_increments: Mutex<Vec<String>>,
+    increments: Ledger,
     registers: Recorder,
     stale_reads: Mutex<Vec<String>>,
-    increments: AtomicU64,
     marked_reads: AtomicU64,
 }
 
@@ -73,11 +72,9 @@ impl Workloads {
             name,
             writer,
             reader,
-            counters: (0..COUNTERS).map(|_| Mutex::default()).collect(),
-            unknown_increments: Mutex::default(),
+            increments: Ledger::default(),
             registers: Recorder::default(),
             stale_reads: Mutex::default(),
-            increments: AtomicU64::new(0),
             marked_reads: AtomicU64::new(0),
         })
     }
@@ -101,7 +98,7 @@ impl Workloads {
 
     pub(super) fn progress(&self) -> Progress {
         Progress {
-            increments: self.increments.load(Ordering::Relaxed),
+            increments: self.increments.acknowledged() as u64,
             register_calls: self.registers.count(EventKind::Ok),
             marked_reads: self.marked_reads.load(Ordering::Relaxed),
         }
@@ -109,10 +106,8 @@ impl Workloads {
 
     /// Checks the workloads after they have stopped. The Rust client reads the final counters.
     pub(super) async fn check(&self, admin: &Client) -> Result<[Violations; 3], String> {
-        let found = counters::read_back(&admin.keyspace(self.name.as_str()), COUNTERS).await?;
-        let acked: Vec<Acked> = self.counters.iter().map(|acked| acked.lock().clone()).collect();
-        let mut miscounted = counters::check(&acked, &found).wrong;
-        miscounted.extend(self.unknown_increments.lock().iter().cloned());
+        let keyspace = admin.keyspace(self.name.as_str());
+        let (_, miscounted) = counters::check(&keyspace, COUNTERS, &self.increments).await?;
         let unexplained = search::check(&self.registers.history());
         Ok([
             ("every increment counts once", miscounted),
@@ -124,19 +119,11 @@ impl Workloads {
     async fn increment(&self, worker: usize, stop: &watch::Receiver<bool>) {
         let kv = self.writer.keyspace(&self.name);
         for counter in (0..COUNTERS).cycle().skip(worker).take_while(|_| !*stop.borrow()) {
-            let key = counters::key(counter);
-            match kv.increment(key.clone(), 1).keep_ttl().timeout(INCREMENT_TIMEOUT).await {
-                Ok(value) => {
-                    self.counters[counter].lock().values.push(value);
-                    self.increments.fetch_add(1, Ordering::Relaxed);
-                }
-                Err(failure) if failure.outcome == Outcome::NotApplied => {
-                    tokio::time::sleep(REFUSED_PAUSE).await;
-                }
-                Err(failure) => {
-                    self.unknown_increments.lock().push(format!("{key}: {failure}"));
-                    return;
-                }
+            match counters::increment(&kv, &counters::key(counter), &self.increments).await {
+                Ok(()) => {}
+                Err(Outcome::NotApplied) => tokio::time::sleep(REFUSED_PAUSE).await,
+                // The check reports it.
+                Err(_) => return,
             }
         }
     }

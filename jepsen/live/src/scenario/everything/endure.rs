@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::testbed::{self, APP, Extras, NODES, ORDERS, REQUEST_TIMEOUT, Testbed};
+use super::extras::{self, APP, Extras, NODES, ORDERS, REQUEST_TIMEOUT};
 use super::{load, mailer};
 use crate::cluster::operator::{Operator, now_ms};
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::in_directory;
+use crate::testbed::{Testbed, in_directory};
 use samples::Samples;
 
 /// The smallest budgets, and frequent rewrites, so that the nodes fill up during the warm-up.
@@ -104,12 +104,12 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     })
 }
 
-async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, String> {
+async fn start(mut operator: Operator, seed: u64) -> Result<Testbed<Extras>, String> {
     // A build may replace the program during the run.
     let copy = operator.file("coracle");
     fs::copy(&operator.program, &copy).map_err(|error| format!("copy the program: {error}"))?;
     operator.program = copy;
-    let (mut setup, bucket) = testbed::prepare(&mut operator, NODES).await?;
+    let (mut setup, bucket) = extras::prepare(&mut operator, NODES).await?;
     setup.settings.extend(SETTINGS.map(String::from));
     let commands = [
         format!("cert client {APP}"),
@@ -132,7 +132,7 @@ async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, String> {
 }
 
 async fn all_rounds(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     samples: &mut Samples,
     opts: &Options,
 ) -> Result<(), String> {
@@ -176,7 +176,11 @@ async fn all_rounds(
 }
 
 /// Writes an expiring key with a new client, and takes readings. Returns the key's version.
-async fn visit(testbed: &Testbed, client: &Client, samples: &mut Samples) -> Result<u64, String> {
+async fn visit(
+    testbed: &Testbed<Extras>,
+    client: &Client,
+    samples: &mut Samples,
+) -> Result<u64, String> {
     sleep(VISIT_PAUSE).await;
     samples.read_cluster(testbed).await?;
     let failed = |error: Error| format!("a visit: {error}");
@@ -207,7 +211,7 @@ async fn acknowledge_all(client: Client, delivered: watch::Sender<u64>) -> Strin
     }
 }
 
-async fn fault(testbed: &mut Testbed, turn: u32) -> Result<(), String> {
+async fn fault(testbed: &mut Testbed<Extras>, turn: u32) -> Result<(), String> {
     match turn % FAULTS {
         0 => {
             testbed.say("fault: partition n1");

@@ -7,8 +7,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::testbed::{APP, REQUEST_TIMEOUT, Testbed};
+use super::extras::{APP, Extras, REQUEST_TIMEOUT};
 use crate::chaos::workloads::{self, DynWorkload, StartContext};
+use crate::testbed::Testbed;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 
 /// The workloads, each with the scopes of its grants.
@@ -55,7 +56,7 @@ impl Load {
 }
 
 /// Creates the keyspaces and grants of the load, and starts it.
-pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn start(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let names: Vec<&str> = WORKLOADS.iter().map(|(name, _)| *name).collect();
     set_up(testbed, &names).await?;
     let seed = testbed.extras.seed;
@@ -72,7 +73,7 @@ fn named(names: &[&str]) -> Vec<Box<dyn DynWorkload>> {
 }
 
 /// Creates the keyspaces of these workloads, and the grants that [`WORKLOADS`] lists for them.
-pub(super) async fn set_up(testbed: &Testbed, names: &[&str]) -> Result<(), String> {
+pub(super) async fn set_up(testbed: &Testbed<Extras>, names: &[&str]) -> Result<(), String> {
     for workload in named(names) {
         let made = workload.set_up(testbed.cluster.client().clone()).await;
         made.map_err(|error| format!("set up {}: {error}", workload.name()))?;
@@ -87,7 +88,7 @@ pub(super) async fn set_up(testbed: &Testbed, names: &[&str]) -> Result<(), Stri
 
 /// Starts these workloads with new clients and empty histories. [`stop`] also stops `requests`.
 pub(super) fn start_workloads(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     names: &[&str],
     seed: u64,
     pause_times: u32,
@@ -113,14 +114,14 @@ pub(super) fn start_workloads(
 }
 
 /// Stops the checked requests, and checks them. The workloads go on.
-pub(super) async fn stop_requests(testbed: &mut Testbed) {
+pub(super) async fn stop_requests(testbed: &mut Testbed<Extras>) {
     if let Some(requests) = testbed.extras.load.as_mut().and_then(|load| load.requests.take()) {
         testbed.stop_load(requests).await;
     }
 }
 
 /// Stops the load, reads the final state, writes the histories, and checks them.
-pub(super) async fn stop(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn stop(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     testbed.say("stop the load and check its histories");
     stop_requests(testbed).await;
     let load = testbed.extras.load.take().ok_or("the load does not run")?;

@@ -4,9 +4,10 @@
 use coracle_client::{Credentials, ErrorKind};
 use coracle_proto::feed_keys::SUBSCRIPTIONS;
 
+use super::extras::{APP, Extras, NODES, ORDERS};
 use super::mailer;
 use super::refusals::{Request, expect};
-use super::testbed::{APP, NODES, ORDERS, Testbed};
+use crate::testbed::Testbed;
 use crate::testbed::contents::{Contents, disallowed, exactly, scan};
 
 /// Shards of the new cluster; the lost one has more.
@@ -24,7 +25,7 @@ const WRITTEN: [&str; 8] = [
 ];
 
 /// Loses the cluster, restores it, and schedules its backup again.
-pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let (before, cursor) = (lasting_keys(testbed).await?, testbed.version().await?);
     let is_missing = |prefix: &&str| !before.keys().any(|key| key.starts_with(*prefix));
     let missing: Vec<String> = WRITTEN.into_iter().filter(is_missing).map(String::from).collect();
@@ -42,7 +43,7 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
     testbed.schedule_backup().await
 }
 
-async fn replace_cluster(testbed: &mut Testbed) -> Result<(), String> {
+async fn replace_cluster(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let map = testbed.cluster.client().admin().map().await;
     let lost = map.map_err(|error| format!("read the shard map: {error}"))?.cluster_id;
     (0..testbed.cluster.len()).try_for_each(|at| testbed.cluster.destroy(at))?;
@@ -63,7 +64,7 @@ async fn replace_cluster(testbed: &mut Testbed) -> Result<(), String> {
 }
 
 /// Reads all keys without a TTL, named `KEYSPACE:KEY`. Omits subscriptions, which a restore edits.
-async fn lasting_keys(testbed: &Testbed) -> Result<Contents, String> {
+async fn lasting_keys(testbed: &Testbed<Extras>) -> Result<Contents, String> {
     let (client, mut all) = (testbed.client("node")?, Contents::new());
     let listed = client.admin().keyspaces().await;
     let listed = listed.map_err(|error| format!("list the keyspaces: {error}"))?;

@@ -6,8 +6,9 @@ use coracle_client::{Error, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use super::testbed::{REQUEST_TIMEOUT, Testbed};
+use super::extras::{Extras, REQUEST_TIMEOUT};
 use crate::cluster::operator::now_ms;
+use crate::testbed::Testbed;
 
 /// Time for which writes may pass a quota: several of the intervals at which sizes are estimated.
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ pub(super) struct Refusal {
 
 /// Records that a request with this certificate must fail with `kind` from now on.
 pub(super) fn expect(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     what: &'static str,
     certificate: &'static str,
     request: Request,
@@ -44,7 +45,7 @@ pub(super) fn expect(
 }
 
 /// Sends every request of the ledger, each by a new client.
-pub(super) async fn check(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn check(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     for refusal in testbed.extras.refusals.clone() {
         let problem = problem(testbed, refusal).await?;
         testbed.check(&format!("{} gets {:?}", refusal.what, refusal.kind), problem.as_slice());
@@ -52,7 +53,7 @@ pub(super) async fn check(testbed: &mut Testbed) -> Result<(), String> {
     Ok(())
 }
 
-async fn problem(testbed: &Testbed, refusal: Refusal) -> Result<Option<String>, String> {
+async fn problem(testbed: &Testbed<Extras>, refusal: Refusal) -> Result<Option<String>, String> {
     let deadline = Instant::now() + QUOTA_TIMEOUT;
     let (key, error) = loop {
         let key = format!("refused/{}", now_ms());
@@ -74,7 +75,7 @@ async fn problem(testbed: &Testbed, refusal: Refusal) -> Result<Option<String>, 
     Ok(stored.map(|_| format!("{key} was refused, but stored")))
 }
 
-async fn send(testbed: &Testbed, refusal: Refusal, key: String) -> Result<(), Error> {
+async fn send(testbed: &Testbed<Extras>, refusal: Refusal, key: String) -> Result<(), Error> {
     let client = testbed.builder(refusal.certificate).connect().await?;
     match refusal.request {
         Request::Put(keyspace) => client.keyspace(keyspace).put(key, "x").await.map(drop),

@@ -6,13 +6,13 @@ use coracle_client::ErrorKind;
 use futures_util::future::try_join_all;
 use rand::RngExt;
 
+use super::extras::{APP, Extras, NODES, ORDERS};
 use super::refusals::Request::{Put, Watch};
 use super::refusals::expect;
-use super::testbed::{APP, NODES, ORDERS, Testbed};
 use super::{load, mailer};
 use crate::cluster::process::http_get;
 use crate::testbed::contents::scan;
-use crate::testbed::until;
+use crate::testbed::{Testbed, until};
 
 /// The keyspace that is above its quota.
 const FULL: &str = "full";
@@ -26,7 +26,7 @@ const TENANT: &str = "tenant";
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Enforces grants, sets the quota, creates the subscriptions, and starts the load and the backup.
-pub(super) async fn switch_on(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn switch_on(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     for certificate in [APP, TENANT, "revoked"] {
         testbed.operator.run(&format!("cert client {certificate}")).await?;
     }
@@ -44,7 +44,7 @@ pub(super) async fn switch_on(testbed: &mut Testbed) -> Result<(), String> {
     testbed.schedule_backup().await
 }
 
-async fn exceed_quota(testbed: &mut Testbed) -> Result<(), String> {
+async fn exceed_quota(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run(&format!("keyspace create {FULL}")).await?;
     testbed.grant(APP, FULL).await?;
     let full = testbed.client(APP)?.keyspace(FULL);
@@ -60,13 +60,13 @@ async fn exceed_quota(testbed: &mut Testbed) -> Result<(), String> {
 }
 
 /// The history outlasts the test, so that it never explains a `VERSION_GONE`.
-async fn create_orders(testbed: &Testbed) -> Result<(), String> {
+async fn create_orders(testbed: &Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run(&format!("keyspace create {ORDERS} --history 1h")).await?;
     testbed.grant(APP, ORDERS).await
 }
 
 /// Replaces a keyspace by one of the same name, which must inherit nothing.
-pub(super) async fn create_again(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn create_again(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let written = testbed.client(TENANT)?.keyspace(ORDERS).put("old", "x").await;
     let cursor = written.map_err(|error| format!("write to {ORDERS}: {error}"))?.version;
     testbed.operator.run(&format!("keyspace delete {ORDERS} --yes")).await?;
@@ -82,7 +82,7 @@ pub(super) async fn create_again(testbed: &mut Testbed) -> Result<(), String> {
 }
 
 /// Removes the last node, which shares its zone with the first.
-pub(super) async fn decommission(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn decommission(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let node = testbed.cluster.status(NODES).await?.node.id.0;
     testbed.operator.run(&format!("node decommission n{node} --wait --timeout 120s")).await?;
     testbed.cluster.terminate(NODES).await?;
@@ -91,7 +91,7 @@ pub(super) async fn decommission(testbed: &mut Testbed) -> Result<(), String> {
 }
 
 /// Restarts the remaining nodes, each once the probe of the previous one passes.
-pub(super) async fn restart(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn restart(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     for at in 0..NODES {
         testbed.restart(at).await?;
         let http = testbed.cluster.http(at);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use coracle_client::{Credentials, Version};
 use serde_json::Value;
 
+use super::extras::{Extras, NODES};
 use super::load;
-use super::testbed::{NODES, Testbed};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::testbed::standby::begin_standby;
-use crate::testbed::until;
+use crate::testbed::{Testbed, until};
 
 /// Shards of the standby; the primary has fewer, so that no arcs match.
 const SHARDS: u32 = 5;
@@ -29,7 +29,7 @@ pub(super) async fn start_nodes(operator: &Operator, primary: Setup) -> Result<C
 }
 
 /// Makes a standby of those nodes, promotes it, and kills the old primary.
-pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     // They allow no unknown outcome and use session marks, neither of which a switchover promises.
     load::stop_requests(testbed).await;
     let standby = testbed.extras.standby.take().ok_or("the standby's nodes do not run")?;
@@ -57,7 +57,7 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
 
 /// Waits until the workload's subscription has passed the standby's base. A base holds no changes,
 /// so a cursor before it gets a gap (docs/standby.md).
-async fn wait_for_subscription(testbed: &Testbed) -> Result<(), String> {
+async fn wait_for_subscription(testbed: &Testbed<Extras>) -> Result<(), String> {
     let Version(now) = testbed.version().await?;
     until("the subscription has passed the standby's base", CATCH_UP_TIMEOUT, async || {
         let listed = testbed.operator.attempt("subscription ls -o json").await?;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use coracle_client::{Client, Consistency};
 use tokio::time::Instant;
 
-use super::testbed::{REGIONS, Testbed};
-use crate::testbed::Quantiles;
+use super::extras::{Links, REGIONS};
+use crate::testbed::{Quantiles, Testbed};
 
 /// Requests of each kind. Their median leaves out the first, which may open a connection.
 const SAMPLES: usize = 11;
@@ -15,7 +15,7 @@ const SAMPLES: usize = 11;
 const ALLOWANCE_MIN: Duration = Duration::from_millis(100);
 
 /// Prints the table, and records a violation for each request that takes a round trip too many.
-pub(super) async fn measure(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn measure(testbed: &mut Testbed<Links>) -> Result<(), String> {
     let round_trip = testbed.extras.round_trip;
     let allowance = ALLOWANCE_MIN.max(round_trip * 3 / 4);
     let clients = [testbed.client_in(REGIONS[0])?, testbed.client_in(REGIONS[2])?];

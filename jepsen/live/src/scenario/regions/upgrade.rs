@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::testbed::{REGIONS, TIMEOUT, Testbed, region_flags, start_nodes};
+use super::extras::{Links, REGIONS, TIMEOUT, region_flags, start_nodes};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
 use crate::testbed::checked_load::CheckedLoad;
-use crate::testbed::until;
+use crate::testbed::{Testbed, until};
 
 /// Runs the scenario, and returns whether it passed.
 pub(super) async fn run(
@@ -46,7 +46,7 @@ fn manual_timeouts(round_trip: Duration) -> Vec<String> {
     ]
 }
 
-async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+async fn run_phases(testbed: &mut Testbed<Links>, load: &CheckedLoad) -> Result<(), String> {
     let round_trip = testbed.extras.round_trip;
     let upgrade = restart_all(testbed, |_| manual_timeouts(round_trip));
     load.run_phase("rolling upgrade", upgrade).await?;
@@ -63,7 +63,7 @@ async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), Str
 
 /// Restarts one node after the other with the program under test.
 async fn restart_all(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Links>,
     flags_of: impl Fn(usize) -> Vec<String>,
 ) -> Result<(), String> {
     let program = testbed.operator.program.clone();
@@ -76,7 +76,7 @@ async fn restart_all(
 }
 
 /// Repeats a command that is refused until the controller has heard of the last restart.
-async fn repeat(testbed: &Testbed, command: &str) -> Result<(), String> {
+async fn repeat(testbed: &Testbed<Links>, command: &str) -> Result<(), String> {
     until(&format!("`{command}` succeeds"), TIMEOUT, async || testbed.operator.run(command).await)
         .await
 }

@@ -3,30 +3,18 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::time::Instant;
-
-use crate::cluster::process::coracle_command;
+use crate::cluster::balancer::Backend;
+use crate::cluster::process::{Cluster, NodeEnv, Setup};
+use crate::testbed;
 
 /// Number of nodes.
 pub(super) const NODES: usize = 3;
 /// Timeout of every wait, sized for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Polling interval.
-const POLL: Duration = Duration::from_millis(25);
-/// Small budgets, because the nodes share a machine, and connections that age within the test.
-const SETTINGS: &[&str] = &[
-    "storage.memory_budget=128MiB",
-    "storage.log_segment_bytes=16MiB",
-    "storage.disk_reserve_bytes=64MiB",
-    "limits.request_bytes_in_flight=64MiB",
-    "limits.connection_age=1s",
-];
 
 /// A process that is killed on drop.
 pub(super) struct Child(pub(super) std::process::Child);
@@ -53,65 +41,69 @@ impl Drop for Child {
 
 /// The servers and their current addresses.
 pub(super) struct Pods {
-    program: PathBuf,
-    dir: PathBuf,
-    stop_delay: String,
+    cluster: Cluster,
+    hosts: PathBuf,
     addresses: [Ipv4Addr; NODES],
-    running: [Option<Child>; NODES],
 }
 
 impl Pods {
-    pub(super) fn new(program: PathBuf, dir: &Path, stop_delay: &str) -> Pods {
-        Pods {
-            program,
-            dir: dir.to_owned(),
-            stop_delay: stop_delay.to_owned(),
-            addresses: std::array::from_fn(|pod| address(pod, 0)),
-            running: Default::default(),
+    /// Starts all pods at their first addresses. They form a cluster by themselves.
+    pub(super) async fn start(
+        program: PathBuf,
+        dir: &Path,
+        stop_delay: &str,
+    ) -> Result<Pods, String> {
+        let (hosts, addresses) = (hosts_file(dir), std::array::from_fn(|pod| address(pod, 0)));
+        write_hosts(&hosts, &addresses)?;
+        let mut setup = Setup {
+            program: Some(program),
+            nodes: NODES,
+            settings: vec![
+                format!("cluster.bootstrap_expect={NODES}"),
+                format!("node.stop_delay={stop_delay}"),
+                // Connections must age within the test.
+                "limits.connection_age=1s".to_owned(),
+                "observability.log_filter=info,openraft=warn".to_owned(),
+            ],
+            stays_empty: true,
+            ..Setup::default()
+        };
+        for (pod, address) in addresses.into_iter().enumerate() {
+            let (own, dir) = (name(pod), dir.join(format!("pod-{pod}")));
+            let log = dir.with_extension("log");
+            setup.envs.push(NodeEnv { address, dir, log, wrapper: Vec::new() });
+            setup.join.push(format!("{own}:7500"));
+            setup.flags.push(vec![
+                format!("--advertise={own}:7400"),
+                format!("--peer-advertise={own}:7500"),
+            ]);
         }
+        Ok(Pods { cluster: Cluster::start_with(setup).await?, hosts, addresses })
     }
 
-    /// Points a pod's name at its address of this round, and starts it there.
-    pub(super) fn start(&mut self, pod: usize, round: u8) -> Result<Ipv4Addr, String> {
-        let failed = |error: std::io::Error| format!("start pod {pod}: {error}");
-        let (ip, own) = (address(pod, round), name(pod));
-        self.addresses[pod] = ip;
-        let lines = self.addresses.iter().enumerate().map(|(at, ip)| format!("{ip} {}", name(at)));
-        let hosts = lines.collect::<Vec<_>>().join("\n") + "\n";
-        // The mount needs the same inode, and a reader must never find the file truncated.
-        let file = OpenOptions::new().write(true).open(hosts_file(&self.dir));
-        file.and_then(|mut file| file.write_all(hosts.as_bytes())).map_err(failed)?;
-
-        let data_dir = self.dir.join(format!("pod-{pod}"));
-        let log = OpenOptions::new().create(true).append(true).open(data_dir.with_extension("log"));
-        let seeds: Vec<String> = (0..NODES).map(|pod| format!("{}:7500", name(pod))).collect();
-        let mut command = coracle_command(&self.program);
-        command.args([
-            "server".to_owned(),
-            format!("--data-dir={}", data_dir.display()),
-            format!("--listen={ip}:7400"),
-            format!("--peer-listen={ip}:7500"),
-            format!("--http-listen={ip}:7600"),
-            format!("--advertise={own}:7400"),
-            format!("--peer-advertise={own}:7500"),
-            format!("--join={}", seeds.join(",")),
-            format!("--set=cluster.bootstrap_expect={NODES}"),
-            format!("--set=node.stop_delay={}", self.stop_delay),
-            format!("--exit-with-parent={}", std::process::id()),
-        ]);
-        command.args(SETTINGS.iter().map(|setting| format!("--set={setting}")));
-        let child = command.stdin(Stdio::null()).stderr(log.map_err(failed)?).spawn();
-        self.running[pod] = Some(Child(child.map_err(failed)?));
-        Ok(ip)
+    /// Returns a pod's current addresses.
+    pub(super) fn backend(&self, pod: usize) -> Backend {
+        let of = |port: u16| SocketAddr::from((self.addresses[pod], port));
+        Backend { client: of(7400), http: of(7600) }
     }
 
-    /// Sends SIGTERM and waits for a clean exit.
-    pub(super) async fn stop(&mut self, pod: usize) -> Result<(), String> {
-        let mut child = self.running[pod].take().ok_or("the pod is not running")?;
-        let signalled = kill_process(Pid::from_child(&child.0), Signal::TERM);
-        signalled.map_err(|error| format!("stop pod {pod}: {error}"))?;
-        child.wait(&format!("pod {pod} exits")).await
+    /// Stops a pod cleanly, points its name at its address of this round, and starts it there.
+    pub(super) async fn replace(&mut self, pod: usize, round: u8) -> Result<(), String> {
+        self.cluster.terminate(pod).await?;
+        self.addresses[pod] = address(pod, round);
+        write_hosts(&self.hosts, &self.addresses)?;
+        self.cluster.set_address(pod, self.addresses[pod]);
+        self.cluster.restart(pod)
     }
+}
+
+fn write_hosts(path: &Path, addresses: &[Ipv4Addr; NODES]) -> Result<(), String> {
+    let lines = addresses.iter().enumerate().map(|(pod, ip)| format!("{ip} {}", name(pod)));
+    let hosts = lines.collect::<Vec<_>>().join("\n") + "\n";
+    // The mount needs the same inode, and a reader must never find the file truncated.
+    let file = OpenOptions::new().write(true).open(path);
+    let written = file.and_then(|mut file| file.write_all(hosts.as_bytes()));
+    written.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Returns a pod's host name.
@@ -131,12 +123,6 @@ fn address(pod: usize, round: u8) -> Ipv4Addr {
 
 /// Polls until the condition holds.
 pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<(), String> {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        if Instant::now() >= deadline {
-            return Err(format!("timed out waiting until {what}"));
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
+    let attempt = async || if holds() { Ok(()) } else { Err(format!("{TIMEOUT:?} have passed")) };
+    testbed::until(what, TIMEOUT, attempt).await
 }

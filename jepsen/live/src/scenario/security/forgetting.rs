@@ -14,8 +14,9 @@ use futures_util::future::try_join_all;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::extras::{Extras, FORGET_AFTER, NODES};
 use super::search::{Found, MarkedValues};
-use super::testbed::{FORGET_AFTER, NODES, Testbed};
+use crate::testbed::Testbed;
 
 const KEYSPACE: &str = "forgetting";
 /// History retention of the keyspace.
@@ -68,7 +69,7 @@ pub(super) struct Removed {
 
 impl Removed {
     /// Writes the values, finds them on every node, and removes them.
-    pub(super) async fn create(testbed: &Testbed, seed: u64) -> Result<Removed, String> {
+    pub(super) async fn create(testbed: &Testbed<Extras>, seed: u64) -> Result<Removed, String> {
         let (client, values) = (testbed.cluster.client(), MarkedValues::new(VALUES, !seed));
         let failed = |error: Error| format!("keyspace {KEYSPACE}: {error}");
         let new = NewKeyspace { history: Some(HISTORY), ..NewKeyspace::new(KEYSPACE) };
@@ -103,7 +104,7 @@ impl Removed {
 
     /// Waits until no file has a removed value, and prints the time. Fails after the deadline, or
     /// if a kept value is missing.
-    pub(super) async fn wait_forgotten(&self, testbed: &Testbed) -> Result<(), String> {
+    pub(super) async fn wait_forgotten(&self, testbed: &Testbed<Extras>) -> Result<(), String> {
         let limit = FORGET_AFTER + HISTORY;
         let nodes = loop {
             let is_last = self.at.elapsed() >= limit;
@@ -134,7 +135,7 @@ impl Removed {
         self.read_back(testbed).await
     }
 
-    async fn read_back(&self, testbed: &Testbed) -> Result<(), String> {
+    async fn read_back(&self, testbed: &Testbed<Extras>) -> Result<(), String> {
         let read = testbed.cluster.client().keyspace(KEYSPACE).multi_get((0..VALUES).map(key));
         let entries = read.await.map_err(|error| format!("read the kept values: {error}"))?;
         for (number, entry) in entries.into_iter().enumerate() {
@@ -153,7 +154,7 @@ impl Removed {
 }
 
 /// Searches each node's data directory.
-fn search(testbed: &Testbed, values: &MarkedValues) -> Result<Vec<Found>, String> {
+fn search(testbed: &Testbed<Extras>, values: &MarkedValues) -> Result<Vec<Found>, String> {
     let of_node = |at| {
         let dir = testbed.cluster.dir(at);
         for _ in 0..SEARCHES_MAX {

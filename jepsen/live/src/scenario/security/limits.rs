@@ -10,7 +10,8 @@ use coracle_client::{Client, Error};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::testbed::{Testbed, connect};
+use super::extras::{Extras, connect};
+use crate::testbed::Testbed;
 
 /// Requests per second that each limit allows.
 const RATE: u32 = 50;
@@ -46,7 +47,7 @@ struct Tally {
 }
 
 /// Measures both limits at the same time, and prints the results.
-pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let operations = Limited::create(testbed, "ops", 16, RATE as usize).await?;
     let bytes = Limited::create(testbed, "bytes", VALUE_BYTES, RATE as usize * VALUE_BYTES).await?;
     let tallies = tokio::join!(operations.demand(), bytes.demand());
@@ -70,7 +71,7 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
 impl Limited {
     /// Creates the principal, writes its keys, and then limits it to `amount` per second.
     async fn create(
-        testbed: &Testbed,
+        testbed: &Testbed<Extras>,
         unit: &'static str,
         value_bytes: usize,
         amount: usize,

@@ -2,11 +2,15 @@
 
 use coracle_client::ErrorKind;
 
-use super::testbed::{NODES, PRINCIPALS, Stage, Testbed, has_active, phase};
+use super::extras::{Extras, NODES, PRINCIPALS, Stage, has_active, phase};
+use crate::testbed::Testbed;
 use crate::testbed::checked_load::CheckedLoad;
 
 /// Takes a cluster of the earlier release to enforced grants.
-pub(super) async fn forward(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+pub(super) async fn forward(
+    testbed: &mut Testbed<Extras>,
+    load: &CheckedLoad,
+) -> Result<(), String> {
     phase(load, "1 new program", testbed.roll(0..NODES, Stage::Plain)).await?;
     phase(load, "2 nodes' credentials", testbed.roll(0..NODES, Stage::Insecure)).await?;
     phase(load, "3 clients' credentials", secure_clients(testbed, load)).await?;
@@ -15,7 +19,7 @@ pub(super) async fn forward(testbed: &mut Testbed, load: &CheckedLoad) -> Result
 }
 
 /// Undoes [`forward`]. Tokens and the issuer stay in the policy.
-pub(super) async fn back(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+pub(super) async fn back(testbed: &mut Testbed<Extras>, load: &CheckedLoad) -> Result<(), String> {
     phase(load, "undo 5: open", open(testbed)).await?;
     phase(load, "undo 4: insecure", testbed.roll(0..NODES, Stage::Insecure)).await?;
     phase(load, "undo 3: plain clients", plain_clients(testbed, load)).await?;
@@ -23,7 +27,7 @@ pub(super) async fn back(testbed: &mut Testbed, load: &CheckedLoad) -> Result<()
     phase(load, "undo 1: old program", testbed.roll(0..NODES, Stage::Old)).await
 }
 
-async fn secure_clients(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+async fn secure_clients(testbed: &mut Testbed<Extras>, load: &CheckedLoad) -> Result<(), String> {
     testbed.administer_with_tls(true)?;
     testbed.operator.shows("usage", "callers that still use plain text").await?;
     testbed.create_load_credentials().await?;
@@ -31,7 +35,7 @@ async fn secure_clients(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(),
     Ok(())
 }
 
-async fn refuse_plain_text(testbed: &mut Testbed) -> Result<(), String> {
+async fn refuse_plain_text(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let drained = testbed.wait_for_usage("no caller uses plain text", |nodes| {
         !nodes.iter().any(|node| has_active(node, |caller| caller.plain_text))
     });
@@ -46,7 +50,7 @@ async fn refuse_plain_text(testbed: &mut Testbed) -> Result<(), String> {
     testbed.roll([last], Stage::Secure).await
 }
 
-async fn enforce(testbed: &mut Testbed) -> Result<(), String> {
+async fn enforce(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run("access mode observe").await?;
     testbed.operator.run("cert client stranger").await?;
     let (who, stranger) = ("a client without a grant", testbed.with_certificate("stranger.pem"));
@@ -59,7 +63,7 @@ async fn enforce(testbed: &mut Testbed) -> Result<(), String> {
     testbed.probe("a client without TLS", testbed.plain(), Some(ErrorKind::Unauthenticated)).await
 }
 
-async fn open(testbed: &Testbed) -> Result<(), String> {
+async fn open(testbed: &Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run("access mode observe").await?;
     for principal in PRINCIPALS {
         let revoke = format!("access revoke scan,write default --from {principal}");
@@ -68,7 +72,7 @@ async fn open(testbed: &Testbed) -> Result<(), String> {
     testbed.operator.run("access mode open").await
 }
 
-async fn plain_clients(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+async fn plain_clients(testbed: &mut Testbed<Extras>, load: &CheckedLoad) -> Result<(), String> {
     load.set_clients(testbed.plain_clients()?);
     testbed.administer_with_tls(false)?;
     let drained = testbed.wait_for_usage("no caller uses TLS", |nodes| {

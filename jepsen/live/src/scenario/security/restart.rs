@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::testbed::{NODES, Stage, Testbed};
+use super::extras::{Extras, NODES, Stage};
+use crate::testbed::Testbed;
 
 /// Pause between a client's requests: 1,000 clients send 200 per second.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -22,7 +23,7 @@ const OTHER_FILES_MAX: u64 = 512;
 const REPORTED_MAX: usize = 20;
 
 /// Runs the restart with `count` clients, and prints their results.
-pub(super) async fn run(testbed: &mut Testbed, count: u32) -> Result<(), String> {
+pub(super) async fn run(testbed: &mut Testbed<Extras>, count: u32) -> Result<(), String> {
     // A client may briefly have an old and a new connection to a node.
     allow_files(u64::from(count) * (NODES as u64 + 1) + OTHER_FILES_MAX)?;
     let builder = testbed.new_principal("trickle").await?;

@@ -12,7 +12,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;
 
-use super::testbed::{HOLD, JWT_PRINCIPAL, NODES, Testbed, has_active, phase, read, replace};
+use super::extras::{Extras, HOLD, JWT_PRINCIPAL, NODES, has_active, phase, read, replace};
+use crate::testbed::Testbed;
 use crate::testbed::checked_load::CheckedLoad;
 
 const REFUSED: Option<ErrorKind> = Some(ErrorKind::Unauthenticated);
@@ -22,7 +23,7 @@ const NEW_JWT_LIFE: Duration = Duration::from_secs(4 * 3_600);
 
 /// Rotates all credentials. `seed` determines the order in which nodes get their files.
 pub(super) async fn run(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<Extras>,
     load: &CheckedLoad,
     seed: u64,
 ) -> Result<(), String> {
@@ -36,7 +37,11 @@ pub(super) async fn run(
 }
 
 /// Copies a `node.pem` with a new key to `nodes`, and waits until `users` nodes use that key.
-async fn distribute(testbed: &Testbed, nodes: &[usize], users: usize) -> Result<(), String> {
+async fn distribute(
+    testbed: &Testbed<Extras>,
+    nodes: &[usize],
+    users: usize,
+) -> Result<(), String> {
     let bundle = Bundle::parse(&read(&testbed.operator.file("node.pem"))?);
     let holder = bundle.map_err(|error| format!("node.pem: {error}"))?.holder();
     let key = holder.ok_or("node.pem has no key")?.key_hash;
@@ -48,7 +53,7 @@ async fn distribute(testbed: &Testbed, nodes: &[usize], users: usize) -> Result<
     adopted.await.map(drop)
 }
 
-async fn node_key(testbed: &mut Testbed, order: &[usize]) -> Result<(), String> {
+async fn node_key(testbed: &mut Testbed<Extras>, order: &[usize]) -> Result<(), String> {
     let revoke = "cert revoke node.previous.pem";
     testbed.operator.run("cert node").await?;
     testbed.operator.is_refused(revoke, "still uses this certificate").await?;
@@ -58,7 +63,7 @@ async fn node_key(testbed: &mut Testbed, order: &[usize]) -> Result<(), String> 
     testbed.probe("the nodes' revoked certificate", old, REFUSED).await
 }
 
-async fn client_certificate(testbed: &mut Testbed) -> Result<(), String> {
+async fn client_certificate(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run("cert client app").await?;
     let old = testbed.with_certificate("app.previous.pem");
     testbed.probe("a replaced certificate", old.clone(), None).await?;
@@ -66,7 +71,7 @@ async fn client_certificate(testbed: &mut Testbed) -> Result<(), String> {
     testbed.probe("a revoked certificate", old, REFUSED).await
 }
 
-async fn token(testbed: &mut Testbed) -> Result<(), String> {
+async fn token(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     let operator = &testbed.operator;
     let old = read(&operator.file("app.token"))?;
     replace(&operator.file("old.token"), &old)?;
@@ -80,7 +85,7 @@ async fn token(testbed: &mut Testbed) -> Result<(), String> {
     testbed.probe("a removed token", old, REFUSED).await
 }
 
-async fn authority(testbed: &mut Testbed, order: &[usize]) -> Result<(), String> {
+async fn authority(testbed: &mut Testbed<Extras>, order: &[usize]) -> Result<(), String> {
     let (who, outdated) = ("a certificate of the old CA", testbed.new_principal("outdated").await?);
     let old_ca = testbed.wait_for_usage("all nodes report", |_| true).await?[0].authority;
     testbed.operator.run("cert rotate").await?;
@@ -107,7 +112,7 @@ async fn authority(testbed: &mut Testbed, order: &[usize]) -> Result<(), String>
 }
 
 /// The cluster learns of the new key only from the load's first JWT that names it.
-async fn signing_key(testbed: &Testbed) -> Result<(), String> {
+async fn signing_key(testbed: &Testbed<Extras>) -> Result<(), String> {
     testbed.extras.issuer.add_key()?;
     let end_ms = testbed.write_jwt(NEW_JWT_LIFE)?;
     let accepted = testbed.wait_for_usage("a node accepts the new JWT", |nodes| {

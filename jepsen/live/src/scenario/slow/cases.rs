@@ -9,6 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::{ALL, Testbed};
+use crate::case::Case;
 use crate::testbed::noise::noise;
 use crate::testbed::{moves, until};
 
@@ -37,121 +38,118 @@ const FILLING_VALUES_MAX: u64 = 160;
 /// Watches whose unsent responses would exceed a node's budget for requests.
 const WATCHES: usize = 100;
 
-/// One kind of slowness.
-pub(super) struct Case {
-    pub(super) name: &'static str,
-    pub(super) about: &'static str,
+/// Begins a slowness, and does what is hardest under it.
+pub(super) type Run = for<'a> fn(&'a mut Testbed) -> LocalBoxFuture<'a, Result<(), String>>;
+
+/// One kind of slowness, and how it begins.
+pub(super) struct Steps {
+    pub(super) slowness: Slowness,
+    pub(super) run: Run,
+}
+
+/// The settings that a slowness needs, and what must hold under it.
+#[derive(Clone, Copy)]
+pub(super) struct Slowness {
     /// Extra server settings, as `key=value`.
     pub(super) settings: &'static [&'static str],
     /// The problem that `doctor` must list first at some time, if any.
     pub(super) cause: Option<&'static str>,
     /// The longest time without an acknowledged write.
     pub(super) gap_max: Duration,
-    /// Whether the quick form skips it.
-    pub(super) is_long: bool,
-    /// Begins the slowness, and does what is hardest under it.
-    pub(super) steps: for<'a> fn(&'a mut Testbed) -> LocalBoxFuture<'a, Result<(), String>>,
 }
 
-/// The case from which the others differ. Its gap is the 5 s in which a slow leader is replaced,
-/// and the clients' way to its successor.
-const SYNCS_OF_ONE: Case = Case {
-    name: "leader-syncs",
-    about: "the leader's syncs take 900 ms",
-    settings: &[],
-    cause: Some("disk_slow"),
-    gap_max: Duration::from_secs(8),
-    is_long: false,
-    steps: |testbed| Box::pin(leader_syncs(testbed)),
-};
+/// The slowness from which the others differ. Its gap is the 5 s in which a slow leader is
+/// replaced, and the clients' way to its successor.
+const UNDIAGNOSED: Slowness =
+    Slowness { settings: &[], cause: None, gap_max: Duration::from_secs(8) };
 
-pub(super) const CASES: &[Case] = &[
-    SYNCS_OF_ONE,
-    Case {
-        name: "syncs",
-        about: "all syncs take 900 ms, and the leader restarts",
-        gap_max: Duration::from_secs(30),
-        steps: |testbed| Box::pin(syncs(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "hung-store",
-        about: "the leader's stores hang, while its log works",
-        cause: Some("replica_stalled"),
-        steps: |testbed| Box::pin(hung_store(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "large-entry",
-        about: "links carry 1 Mbit/s, and a batch has 4 MiB",
-        cause: Some("network_slow"),
+const fn diagnosed_as(cause: &'static str) -> Slowness {
+    Slowness { cause: Some(cause), ..UNDIAGNOSED }
+}
+
+const fn case(
+    name: &'static str,
+    about: &'static str,
+    slowness: Slowness,
+    run: Run,
+) -> Case<Steps> {
+    Case::new(name, about, Steps { slowness, run })
+}
+
+pub(super) const CASES: &[Case<Steps>] = &[
+    case("leader-syncs", "the leader's syncs take 900 ms", diagnosed_as("disk_slow"), |testbed| {
+        Box::pin(leader_syncs(testbed))
+    }),
+    case(
+        "syncs",
+        "all syncs take 900 ms, and the leader restarts",
+        Slowness { gap_max: Duration::from_secs(30), ..diagnosed_as("disk_slow") },
+        |testbed| Box::pin(syncs(testbed)),
+    ),
+    case(
+        "hung-store",
+        "the leader's stores hang, while its log works",
+        diagnosed_as("replica_stalled"),
+        |testbed| Box::pin(hung_store(testbed)),
+    ),
+    case(
+        "large-entry",
+        "links carry 1 Mbit/s, and a batch has 4 MiB",
         // Later writes wait for the batch, which takes 34 s.
-        gap_max: Duration::from_secs(50),
-        is_long: true,
-        steps: |testbed| Box::pin(large_entry(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "snapshot",
-        about: "links carry 1 Mbit/s, and a node needs a snapshot",
-        settings: &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"],
-        cause: None,
-        is_long: true,
-        steps: |testbed| Box::pin(snapshot(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "late-answers",
-        about: "answers are 200 ms late, and the leader restarts",
-        cause: Some("network_slow"),
-        steps: |testbed| Box::pin(late_answers(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "stuttering",
-        about: "the leader runs for 100 of every 500 ms",
-        cause: Some("cpu_starved"),
-        steps: |testbed| Box::pin(stuttering(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "starved",
-        about: "every node has a tenth of a core",
-        cause: Some("cpu_starved"),
-        gap_max: Duration::from_secs(30),
-        steps: |testbed| Box::pin(starved(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "pause",
-        about: "the leader is paused for 25 s during a sync",
-        cause: Some("node_down"),
-        is_long: true,
-        steps: |testbed| Box::pin(pause(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "mixed-timeouts",
-        about: "a leader with a lease of 10 s is cut off",
-        cause: Some("settings_differ"),
-        steps: |testbed| Box::pin(mixed_timeouts(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "blocked-log",
-        about: "nobody reads the leader's log, and a follower restarts",
-        settings: &["observability.slow_request=1ms"],
-        cause: None,
-        steps: |testbed| Box::pin(blocked_log(testbed)),
-        ..SYNCS_OF_ONE
-    },
-    Case {
-        name: "stalled-watches",
-        about: "nobody reads 100 watches on the leader",
-        cause: None,
-        steps: |testbed| Box::pin(stalled_watches(testbed)),
-        ..SYNCS_OF_ONE
-    },
+        Slowness { gap_max: Duration::from_secs(50), ..diagnosed_as("network_slow") },
+        |testbed| Box::pin(large_entry(testbed)),
+    )
+    .long(),
+    case(
+        "snapshot",
+        "links carry 1 Mbit/s, and a node needs a snapshot",
+        Slowness {
+            settings: &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"],
+            ..UNDIAGNOSED
+        },
+        |testbed| Box::pin(snapshot(testbed)),
+    )
+    .long(),
+    case(
+        "late-answers",
+        "answers are 200 ms late, and the leader restarts",
+        diagnosed_as("network_slow"),
+        |testbed| Box::pin(late_answers(testbed)),
+    ),
+    case(
+        "stuttering",
+        "the leader runs for 100 of every 500 ms",
+        diagnosed_as("cpu_starved"),
+        |testbed| Box::pin(stuttering(testbed)),
+    ),
+    case(
+        "starved",
+        "every node has a tenth of a core",
+        Slowness { gap_max: Duration::from_secs(30), ..diagnosed_as("cpu_starved") },
+        |testbed| Box::pin(starved(testbed)),
+    ),
+    case(
+        "pause",
+        "the leader is paused for 25 s during a sync",
+        diagnosed_as("node_down"),
+        |testbed| Box::pin(pause(testbed)),
+    )
+    .long(),
+    case(
+        "mixed-timeouts",
+        "a leader with a lease of 10 s is cut off",
+        diagnosed_as("settings_differ"),
+        |testbed| Box::pin(mixed_timeouts(testbed)),
+    ),
+    case(
+        "blocked-log",
+        "nobody reads the leader's log, and a follower restarts",
+        Slowness { settings: &["observability.slow_request=1ms"], ..UNDIAGNOSED },
+        |testbed| Box::pin(blocked_log(testbed)),
+    ),
+    case("stalled-watches", "nobody reads 100 watches on the leader", UNDIAGNOSED, |testbed| {
+        Box::pin(stalled_watches(testbed))
+    }),
 ];
 
 /// Commits small batches over two entities, while a case's slowness lasts.

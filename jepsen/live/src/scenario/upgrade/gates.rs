@@ -16,8 +16,8 @@ use futures_util::TryStreamExt;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::testbed::{Release, TIMEOUT, Testbed};
-use crate::testbed::{moves, until};
+use super::extras::{OldProgram, Release, TIMEOUT};
+use crate::testbed::{Testbed, moves, until};
 
 /// The remedy that the old release prints for a finalized data directory.
 const REMEDY: &str = "start the newer release";
@@ -28,7 +28,7 @@ const WATCHED: &str = "watched";
 
 /// Checks that the new node `at` refuses to finalize, and names the node `old`.
 pub(super) async fn check_finalize_is_refused(
-    testbed: &Testbed,
+    testbed: &Testbed<OldProgram>,
     at: usize,
     old: usize,
 ) -> Result<(), String> {
@@ -50,7 +50,10 @@ pub(super) async fn check_finalize_is_refused(
 }
 
 /// Checks that the new node `at` refuses a watch, and names the remedy.
-pub(super) async fn check_watch_is_refused(testbed: &Testbed, at: usize) -> Result<(), String> {
+pub(super) async fn check_watch_is_refused(
+    testbed: &Testbed<OldProgram>,
+    at: usize,
+) -> Result<(), String> {
     let mut feed = FeedServiceClient::new(connect(testbed, at).await?);
     let first = async {
         let requests = futures_util::stream::iter([WatchRequest::default()]);
@@ -66,7 +69,7 @@ pub(super) async fn check_watch_is_refused(testbed: &Testbed, at: usize) -> Resu
 }
 
 /// Finalizes with the operator's command, and checks that a watch then works.
-pub(super) async fn finalize(testbed: &Testbed) -> Result<(), String> {
+pub(super) async fn finalize(testbed: &Testbed<OldProgram>) -> Result<(), String> {
     let printed = until("`coracle upgrade finalize` succeeds", TIMEOUT, async || {
         let finished = testbed.operator.attempt("upgrade finalize --yes").await?;
         if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
@@ -100,7 +103,7 @@ pub(super) async fn check_watch_works(client: &Client) -> Result<(), String> {
 /// Checks that the old release exits on a node's data, names the remedy and changes no file. Then
 /// starts the new release again.
 pub(super) async fn check_old_release_is_refused(
-    testbed: &mut Testbed,
+    testbed: &mut Testbed<OldProgram>,
     at: usize,
 ) -> Result<(), String> {
     testbed.cluster.terminate(at).await?;
@@ -127,7 +130,7 @@ pub(super) async fn check_old_release_is_refused(
     moves::caught_up(&mut testbed.cluster, at).await
 }
 
-async fn connect(testbed: &Testbed, at: usize) -> Result<Channel, String> {
+async fn connect(testbed: &Testbed<OldProgram>, at: usize) -> Result<Channel, String> {
     let address = testbed.cluster.address(at);
     let failed = |error: tonic::transport::Error| format!("connect to {address}: {error}");
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;

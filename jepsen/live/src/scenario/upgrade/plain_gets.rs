@@ -7,14 +7,18 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-use super::testbed::{TIMEOUT, Testbed};
+use super::extras::{OldProgram, TIMEOUT};
+use crate::testbed::Testbed;
 
 /// Concurrent gets; enough to share batches. Every other key is absent.
 const KEYS: usize = 16;
 
 /// Repeats [`check`] until leaders serve all gets. Right answers alone prove little, because a
 /// follower reads by itself after a batch has failed.
-pub(super) async fn check_forwarded(testbed: &Testbed, at: usize) -> Result<(), String> {
+pub(super) async fn check_forwarded(
+    testbed: &Testbed<OldProgram>,
+    at: usize,
+) -> Result<(), String> {
     let deadline = Instant::now() + TIMEOUT;
     while !check(testbed, at).await? {
         if Instant::now() >= deadline {
@@ -25,7 +29,7 @@ pub(super) async fn check_forwarded(testbed: &Testbed, at: usize) -> Result<(), 
 }
 
 /// Writes keys, which plain gets at a node must then find. Returns whether other nodes served all.
-pub(super) async fn check(testbed: &Testbed, at: usize) -> Result<bool, String> {
+pub(super) async fn check(testbed: &Testbed<OldProgram>, at: usize) -> Result<bool, String> {
     let key = |number: usize| format!("plain/{number}");
     let mut expected = vec![None; KEYS];
     for (number, entry) in expected.iter_mut().enumerate().step_by(2) {

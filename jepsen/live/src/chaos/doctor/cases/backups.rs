@@ -10,8 +10,9 @@ use coracle_client::admin::{
 };
 use coracle_server_diagnosis::Problem;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout};
 
 const HOUR_S: i64 = 3_600;
@@ -22,56 +23,50 @@ const LOG_OFF: Duration = Duration::from_secs(5);
 
 const LAYOUT: Layout = Layout::of(3, Equipment::Clocks);
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "backup-late",
-        about: "the folder of an hourly backup becomes unusable, and two hours pass",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::BackupLate, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(late(drill)),
-    },
-    Case {
-        name: "unverified",
-        about: "a monthly backup is not verified for 15 days",
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "backup-late",
+        "the folder of an hourly backup becomes unusable, and two hours pass",
+        LAYOUT,
+        Expected::of(Problem::BackupLate, ""),
+        |drill| Box::pin(late(drill)),
+    ),
+    case(
+        "unverified",
+        "a monthly backup is not verified for 15 days",
         // The nodes start in the past, because the verification has the operator's time.
-        layout: Layout { clocks_s: -15 * DAY_S, ..LAYOUT },
-        expected: Expected::of(Problem::BackupUnverified, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(unverified(drill)),
-    },
-    Case {
-        name: "backup-partial",
-        about: "a base is made while the keyspace of a cancelled restore is closed",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::BackupPartial, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(partial(drill)),
-    },
-    Case {
-        name: "backup-behind",
-        about: "the folder of a continuous backup becomes unusable, and five minutes pass",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::BackupBehind, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(behind(drill)),
-    },
-    Case {
-        name: "backup-gap",
-        about: "a change log is off for a while, just after a base was cancelled",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::BackupGap, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(gap(drill)),
-    },
-    Case {
-        name: "restore-paused",
-        about: "a restore is interrupted and forgotten",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::RestorePaused, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(paused(drill)),
-    },
+        Layout { clocks_s: -15 * DAY_S, ..LAYOUT },
+        Expected::of(Problem::BackupUnverified, ""),
+        |drill| Box::pin(unverified(drill)),
+    ),
+    case(
+        "backup-partial",
+        "a base is made while the keyspace of a cancelled restore is closed",
+        LAYOUT,
+        Expected::of(Problem::BackupPartial, ""),
+        |drill| Box::pin(partial(drill)),
+    ),
+    case(
+        "backup-behind",
+        "the folder of a continuous backup becomes unusable, and five minutes pass",
+        LAYOUT,
+        Expected::of(Problem::BackupBehind, ""),
+        |drill| Box::pin(behind(drill)),
+    ),
+    case(
+        "backup-gap",
+        "a change log is off for a while, just after a base was cancelled",
+        LAYOUT,
+        Expected::of(Problem::BackupGap, ""),
+        |drill| Box::pin(gap(drill)),
+    ),
+    case(
+        "restore-paused",
+        "a restore is interrupted and forgotten",
+        LAYOUT,
+        Expected::of(Problem::RestorePaused, ""),
+        |drill| Box::pin(paused(drill)),
+    ),
 ];
 
 /// Schedules a backup, and waits for its first base.
@@ -91,12 +86,12 @@ async fn late(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
     // A file in its place, because a node would create a missing folder.
     fs::rename(&bucket, &aside).and_then(|()| fs::write(&bucket, "")).map_err(failed)?;
-    drill.testbed.extras.set_clocks(2 * HOUR_S)?;
+    drill.testbed.machines.set_clocks(2 * HOUR_S)?;
     drill.observe().await?;
     drill.follow_advice("remove the cause");
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)?;
     // Skip the pause before the next attempt, which is five minutes at most.
-    drill.testbed.extras.set_clocks(2 * HOUR_S + 6 * 60)
+    drill.testbed.machines.set_clocks(2 * HOUR_S + 6 * 60)
 }
 
 async fn behind(drill: &mut Drill) -> Result<(), String> {
@@ -106,7 +101,7 @@ async fn behind(drill: &mut Drill) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("{}: {error}", bucket.display());
     drill.begin().await?;
     fs::rename(&bucket, &aside).and_then(|()| fs::write(&bucket, "")).map_err(failed)?;
-    drill.testbed.extras.set_clocks(5 * 60)?;
+    drill.testbed.machines.set_clocks(5 * 60)?;
     drill.observe().await?;
     drill.follow_advice("remove the cause");
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)
@@ -141,13 +136,13 @@ async fn gap(drill: &mut Drill) -> Result<(), String> {
     drill.observe().await?;
     drill.follow_advice("wait for the next base");
     // Skip the pause before that base.
-    drill.testbed.extras.set_clocks(6 * 60)
+    drill.testbed.machines.set_clocks(6 * 60)
 }
 
 async fn unverified(drill: &mut Drill) -> Result<(), String> {
     schedule(drill, "30d").await?;
     drill.begin().await?;
-    drill.testbed.extras.set_clocks(0)?;
+    drill.testbed.machines.set_clocks(0)?;
     drill.observe().await?;
     drill.run_printed().await?;
     drill.run_fixes().await?;

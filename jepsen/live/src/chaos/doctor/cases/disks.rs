@@ -6,11 +6,12 @@ use coracle_client::ShardId;
 use coracle_server_diagnosis::Problem;
 use coracle_storage_env::fs::faulty::SeededRng;
 
-use crate::chaos::disk::{files, flip};
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
 use crate::chaos::doctor::writes::fill;
+use crate::machines::disk::{files, flip};
 
 /// Free space below the 64 MiB reserve, at which replicas still follow.
 const LOW_BYTES: u64 = 48 << 20;
@@ -26,82 +27,76 @@ const BITS: usize = 8;
 /// Length of a stall: two of a node's diagnoses, but less than the 20 s after which it exits.
 const STALL: Duration = Duration::from_secs(14);
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "disk-full",
-        about: "another program fills a disk, and a spare node exists",
-        layout: Layout::of(4, Equipment::Disks),
-        expected: Expected::of(Problem::DiskFull, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(one_full(drill)),
-    },
-    Case {
-        name: "disks-full",
-        about: "two disks of three are full",
-        layout: Layout::of(3, Equipment::Disks),
-        expected: Expected {
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "disk-full",
+        "another program fills a disk, and a spare node exists",
+        Layout::of(4, Equipment::Disks),
+        Expected::of(Problem::DiskFull, "n3"),
+        |drill| Box::pin(one_full(drill)),
+    ),
+    case(
+        "disks-full",
+        "two disks of three are full",
+        Layout::of(3, Equipment::Disks),
+        Expected {
             consequences: &[Problem::WritesRefused],
             alert: (Problem::DiskFull, "n3"),
             moves_leaders: false,
             ..Expected::of(Problem::DiskFull, "n2|n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(two_full(drill)),
-    },
-    Case {
-        name: "capacity",
-        about: "all disks are fuller than --disk-max",
-        layout: Layout::of(3, Equipment::Disks),
-        expected: Expected { related: &["disk_filling"], ..Expected::of(Problem::CapacityLow, "") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(capacity(drill)),
-    },
-    Case {
-        name: "disk-slow",
-        about: "a disk's syncs take 400 ms, and a spare node exists",
-        layout: Layout::of(4, Equipment::SlowDisk),
-        expected: Expected {
+        |drill| Box::pin(two_full(drill)),
+    ),
+    case(
+        "capacity",
+        "all disks are fuller than --disk-max",
+        Layout::of(3, Equipment::Disks),
+        Expected { related: &["disk_filling"], ..Expected::of(Problem::CapacityLow, "") },
+        |drill| Box::pin(capacity(drill)),
+    ),
+    case(
+        "disk-slow",
+        "a disk's syncs take 400 ms, and a spare node exists",
+        Layout::of(4, Equipment::SlowDisk),
+        Expected {
             related: &["slow", "replica_stalled", "cpu_starved"],
             ..Expected::of(Problem::DiskSlow, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(slow(drill)),
-    },
-    Case {
-        name: "disk-stalled",
-        about: "a disk finishes no sync for 14 s",
-        layout: Layout::of(3, Equipment::SlowDisk),
-        expected: Expected { is_brief: true, ..Expected::of(Problem::DiskSlow, "n3") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(stalled(drill)),
-    },
-    Case {
-        name: "bit-flips",
-        about: "bits flip in a table of a running replica",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected {
+        |drill| Box::pin(slow(drill)),
+    ),
+    case(
+        "disk-stalled",
+        "a disk finishes no sync for 14 s",
+        Layout::of(3, Equipment::SlowDisk),
+        Expected { is_brief: true, ..Expected::of(Problem::DiskSlow, "n3") },
+        |drill| Box::pin(stalled(drill)),
+    ),
+    case(
+        "bit-flips",
+        "bits flip in a table of a running replica",
+        Layout::of(3, Equipment::Plain),
+        Expected {
             is_brief: true,
             related: &["replicas_differ"],
             ..Expected::of(Problem::ReplicaDamaged, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(bit_flips(drill)),
-    },
+        |drill| Box::pin(bit_flips(drill)),
+    ),
 ];
 
 async fn one_full(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.extras.disks[N3].leave_free(LOW_BYTES)?;
+    drill.testbed.machines.disks[N3].leave_free(LOW_BYTES)?;
     drill.observe().await?;
     drill.run_printed().await
 }
 
 async fn two_full(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.extras.disks[1..].iter().try_for_each(|disk| disk.leave_free(LOW_BYTES))?;
+    drill.testbed.machines.disks[1..].iter().try_for_each(|disk| disk.leave_free(LOW_BYTES))?;
     drill.observe().await?;
     drill.follow_advice("free disk space");
-    drill.testbed.extras.disks[1..].iter().try_for_each(|disk| disk.remove_filler())
+    drill.testbed.machines.disks[1..].iter().try_for_each(|disk| disk.remove_filler())
 }
 
 async fn capacity(drill: &mut Drill) -> Result<(), String> {
@@ -109,15 +104,15 @@ async fn capacity(drill: &mut Drill) -> Result<(), String> {
     // On so small a disk, the default limit lies within the reserve.
     drill.testbed.operator.run_line("coracle rebalance set --disk-max 50%").await?;
     drill.begin().await?;
-    drill.testbed.extras.disks.iter().try_for_each(|disk| disk.leave_free(SCARCE_BYTES))?;
+    drill.testbed.machines.disks.iter().try_for_each(|disk| disk.leave_free(SCARCE_BYTES))?;
     drill.observe().await?;
     drill.follow_advice("more of what is short");
-    drill.testbed.extras.disks.iter().try_for_each(|disk| disk.remove_filler())
+    drill.testbed.machines.disks.iter().try_for_each(|disk| disk.remove_filler())
 }
 
 async fn slow(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    let _slowness = drill.testbed.extras.backing()?.slow_down();
+    let _slowness = drill.testbed.machines.backing()?.slow_down();
     drill.observe().await?;
     drill.run_printed().await?;
     drill.check_mended().await
@@ -125,11 +120,11 @@ async fn slow(drill: &mut Drill) -> Result<(), String> {
 
 async fn stalled(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    let _stall = drill.testbed.extras.backing()?.stall(STALL);
+    let _stall = drill.testbed.machines.backing()?.stall(STALL);
     drill.observe().await?;
     drill.follow_advice("replace it");
     // The runbook's way to replace a disk when no node is spare.
-    let spare = drill.testbed.add_machine()?;
+    let spare = drill.testbed.add_spare()?;
     drill.testbed.cluster.restart(spare)?;
     drill.testbed.cluster.wait_ready(spare).await?;
     drill.run_fixes().await

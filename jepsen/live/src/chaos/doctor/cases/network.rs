@@ -3,11 +3,12 @@
 
 use coracle_server_diagnosis::Problem;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
 use crate::chaos::doctor::writes::{Burst, Flood};
-use crate::chaos::net::Direction;
+use crate::machines::net::Direction;
 
 /// Writes of 320 KiB a second, and a fifth of that as bandwidth: the lag reaches 10 s after 13 s.
 const WRITES: Burst = Burst { puts: 1, keys: 16, value_bytes: 32 << 10 };
@@ -15,61 +16,56 @@ const KILOBITS: u32 = 500;
 
 const LAYOUT: Layout = Layout::of(3, Equipment::Network);
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "partitioned",
-        about: "a node is cut off from its peers, but not from clients",
-        layout: LAYOUT,
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "partitioned",
+        "a node is cut off from its peers, but not from clients",
+        LAYOUT,
         // The majority cannot tell this from a crash, but the node itself can.
-        expected: Expected {
+        Expected {
             consequences: &[Problem::UnderReplicated],
             alert: (Problem::Isolated, "n3"),
             related: &["isolated"],
             ..Expected::of(Problem::NodeDown, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(partitioned(drill)),
-    },
-    Case {
-        name: "cut-link",
-        about: "two nodes cannot reach each other, but both reach the third",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::NetworkSlow, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(cut_link(drill)),
-    },
-    Case {
-        name: "thin-link",
-        about: "a follower's link carries a fifth of the writes",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::ReplicaLagging, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(thin_link(drill)),
-    },
-    Case {
-        name: "large-packets",
-        about: "packets of over 1,400 bytes vanish on their way to the leader",
-        layout: LAYOUT,
-        expected: Expected {
+        |drill| Box::pin(partitioned(drill)),
+    ),
+    case(
+        "cut-link",
+        "two nodes cannot reach each other, but both reach the third",
+        LAYOUT,
+        Expected::of(Problem::NetworkSlow, "n3"),
+        |drill| Box::pin(cut_link(drill)),
+    ),
+    case(
+        "thin-link",
+        "a follower's link carries a fifth of the writes",
+        LAYOUT,
+        Expected::of(Problem::ReplicaLagging, "n3"),
+        |drill| Box::pin(thin_link(drill)),
+    ),
+    case(
+        "large-packets",
+        "packets of over 1,400 bytes vanish on their way to the leader",
+        LAYOUT,
+        Expected {
             consequences: &[Problem::UnderReplicated],
             alert: (Problem::Isolated, "n3"),
             ..Expected::of(Problem::NodeDown, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(large_packets(drill)),
-    },
-    Case {
-        name: "name-servers",
-        about: "a node restarts while one of two name servers is down, and then while both are",
-        layout: Layout::of(3, Equipment::Names),
-        expected: Expected { moves_leaders: false, ..Expected::of(Problem::Isolated, "n3") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(name_servers(drill)),
-    },
+        |drill| Box::pin(large_packets(drill)),
+    ),
+    case(
+        "name-servers",
+        "a node restarts while one of two name servers is down, and then while both are",
+        Layout::of(3, Equipment::Names),
+        Expected { moves_leaders: false, ..Expected::of(Problem::Isolated, "n3") },
+        |drill| Box::pin(name_servers(drill)),
+    ),
 ];
 
 async fn partitioned(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.extras.net()?;
+    let net = drill.testbed.machines.net()?;
     drill.begin().await?;
     net.cut(N3, &drill.testbed.others(N3), Direction::Both)?;
     drill.observe().await?;
@@ -78,7 +74,7 @@ async fn partitioned(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn cut_link(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.extras.net()?;
+    let net = drill.testbed.machines.net()?;
     // The harder situation: the controller is at one end of the link.
     drill.testbed.cluster.lead_all(0).await?;
     drill.begin().await?;
@@ -91,7 +87,7 @@ async fn cut_link(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn thin_link(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.extras.net()?;
+    let net = drill.testbed.machines.net()?;
     drill.testbed.cluster.lead_all(0).await?;
     let _flood = Flood::start(drill.testbed.cluster.client(), WRITES);
     drill.begin().await?;
@@ -103,7 +99,7 @@ async fn thin_link(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn large_packets(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.extras.net()?;
+    let net = drill.testbed.machines.net()?;
     drill.testbed.cluster.lead_all(N3).await?;
     drill.begin().await?;
     net.lose_large(N3, &drill.testbed.others(N3), 1_400)?;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use coracle_server_diagnosis::Problem;
 use tokio::time::sleep;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
-use crate::chaos::shell;
+use crate::machines::shell;
 
 /// A pause that outlasts an election, but not the time after which a node counts as isolated.
 const SHORT_PAUSE: Duration = Duration::from_millis(1_500);
@@ -19,12 +20,12 @@ const PAUSES: usize = 4;
 const N3_DOWN: Expected =
     Expected { consequences: &[Problem::UnderReplicated], ..Expected::of(Problem::NodeDown, "n3") };
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "killed",
-        about: "a node is killed",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected {
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "killed",
+        "a node is killed",
+        Layout::of(3, Equipment::Plain),
+        Expected {
             related: &[
                 "not_scraped",
                 "address_unreachable",
@@ -40,83 +41,74 @@ pub(super) const CASES: &[Case] = &[
             ],
             ..N3_DOWN
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(killed(drill)),
-    },
-    Case {
-        name: "paused",
-        about: "a node hangs with its connections open",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: N3_DOWN,
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(paused(drill)),
-    },
-    Case {
-        name: "lost",
-        about: "a node is lost with its disk",
-        layout: Layout::of(4, Equipment::Plain),
-        expected: N3_DOWN,
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(lost(drill)),
-    },
-    Case {
-        name: "two-of-five",
-        about: "two nodes of five are killed, and with them some shards' quorum",
-        layout: Layout::of(5, Equipment::Plain),
-        expected: Expected {
+        |drill| Box::pin(killed(drill)),
+    ),
+    case(
+        "paused",
+        "a node hangs with its connections open",
+        Layout::of(3, Equipment::Plain),
+        N3_DOWN,
+        |drill| Box::pin(paused(drill)),
+    ),
+    case(
+        "lost",
+        "a node is lost with its disk",
+        Layout::of(4, Equipment::Plain),
+        N3_DOWN,
+        |drill| Box::pin(lost(drill)),
+    ),
+    case(
+        "two-of-five",
+        "two nodes of five are killed, and with them some shards' quorum",
+        Layout::of(5, Equipment::Plain),
+        Expected {
             consequences: &[Problem::QuorumLost],
             alert: (Problem::QuorumLost, ""),
             related: &["no_leader", "errors"],
             moves_leaders: false,
             ..Expected::of(Problem::NodeDown, "n1|n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(two_killed(drill, [0, N3], "only copy")),
-    },
-    Case {
-        name: "two-of-three",
-        about: "two nodes of three are killed",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected {
+        |drill| Box::pin(two_killed(drill, [0, N3], "only copy")),
+    ),
+    case(
+        "two-of-three",
+        "two nodes of three are killed",
+        Layout::of(3, Equipment::Plain),
+        Expected {
             consequences: &[Problem::QuorumLost],
             moves_leaders: false,
             ..Expected::of(Problem::Isolated, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(two_killed(drill, [0, 1], "start nodes that are down")),
-    },
-    Case {
-        name: "copied",
-        about: "all nodes are killed, and one starts on a copy of its data directory",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected { moves_leaders: false, ..Expected::of(Problem::OldCopy, "n3") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(copied(drill)),
-    },
-    Case {
-        name: "wiped",
-        about: "all nodes start on empty disks",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected { moves_leaders: false, ..Expected::of(Problem::NotInitialized, "") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(wiped(drill)),
-    },
-    Case {
-        name: "flapping",
-        about: "a node pauses whenever it leads",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::LeaderFlapping, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(flapping(drill)),
-    },
-    Case {
-        name: "clock",
-        about: "a node's clock jumps 2 s ahead",
-        layout: Layout::of(3, Equipment::Clocks),
-        expected: Expected::of(Problem::ClockSkew, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(clock(drill)),
-    },
+        |drill| Box::pin(two_killed(drill, [0, 1], "start nodes that are down")),
+    ),
+    case(
+        "copied",
+        "all nodes are killed, and one starts on a copy of its data directory",
+        Layout::of(3, Equipment::Plain),
+        Expected { moves_leaders: false, ..Expected::of(Problem::OldCopy, "n3") },
+        |drill| Box::pin(copied(drill)),
+    ),
+    case(
+        "wiped",
+        "all nodes start on empty disks",
+        Layout::of(3, Equipment::Plain),
+        Expected { moves_leaders: false, ..Expected::of(Problem::NotInitialized, "") },
+        |drill| Box::pin(wiped(drill)),
+    ),
+    case(
+        "flapping",
+        "a node pauses whenever it leads",
+        Layout::of(3, Equipment::Plain),
+        Expected::of(Problem::LeaderFlapping, "n3"),
+        |drill| Box::pin(flapping(drill)),
+    ),
+    case(
+        "clock",
+        "a node's clock jumps 2 s ahead",
+        Layout::of(3, Equipment::Clocks),
+        Expected::of(Problem::ClockSkew, "n3"),
+        |drill| Box::pin(clock(drill)),
+    ),
 ];
 
 async fn killed(drill: &mut Drill) -> Result<(), String> {
@@ -193,8 +185,8 @@ async fn flapping(drill: &mut Drill) -> Result<(), String> {
 
 async fn clock(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.extras.clocks[N3].set(2)?;
+    drill.testbed.machines.clocks[N3].set(2)?;
     drill.observe().await?;
     drill.follow_advice("correct the clock");
-    drill.testbed.extras.clocks[N3].set(0)
+    drill.testbed.machines.clocks[N3].set(0)
 }

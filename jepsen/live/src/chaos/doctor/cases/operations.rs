@@ -8,8 +8,9 @@ use coracle_client::topology::NodeState;
 use coracle_server_diagnosis::Problem;
 use tokio::time::{Instant, sleep};
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
 
 /// Time after which a paused operation counts as forgotten, with a margin.
@@ -22,42 +23,35 @@ const N4: usize = 3;
 /// Makes a move take about 3 s. Moves of empty shards would otherwise end before a pause.
 const SLOW_MOVES: &[&str] = &["test.hold_steps=200ms"];
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "no-spare",
-        about: "the only spare node is lost during a decommission",
-        layout: Layout { settings: SLOW_MOVES, ..Layout::of(4, Equipment::Plain) },
-        expected: Expected::of(Problem::RebalanceStalled, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(no_spare(drill)),
-    },
-    Case {
-        name: "forgotten",
-        about: "a rebalance is paused, and two hours pass",
-        layout: Layout { settings: SLOW_MOVES, ..Layout::of(3, Equipment::Clocks) },
-        expected: Expected::of(Problem::OperationStuck, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(forgotten(drill)),
-    },
-    Case {
-        name: "half-upgraded",
-        about: "one node claims the next minor version",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected {
-            related: &["settings_differ"],
-            ..Expected::of(Problem::VersionMismatch, "")
-        },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(half_upgraded(drill)),
-    },
-    Case {
-        name: "old-release",
-        about: "a node of the release before joins an upgraded cluster that is not finalized",
-        layout: Layout { is_old: true, ..Layout::of(3, Equipment::Plain) },
-        expected: Expected::of(Problem::VersionMismatch, ""),
-        needs: Needs::OldRelease,
-        steps: |drill| Box::pin(old_release(drill)),
-    },
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "no-spare",
+        "the only spare node is lost during a decommission",
+        Layout { settings: SLOW_MOVES, ..Layout::of(4, Equipment::Plain) },
+        Expected::of(Problem::RebalanceStalled, ""),
+        |drill| Box::pin(no_spare(drill)),
+    ),
+    case(
+        "forgotten",
+        "a rebalance is paused, and two hours pass",
+        Layout { settings: SLOW_MOVES, ..Layout::of(3, Equipment::Clocks) },
+        Expected::of(Problem::OperationStuck, ""),
+        |drill| Box::pin(forgotten(drill)),
+    ),
+    case(
+        "half-upgraded",
+        "one node claims the next minor version",
+        Layout::of(3, Equipment::Plain),
+        Expected { related: &["settings_differ"], ..Expected::of(Problem::VersionMismatch, "") },
+        |drill| Box::pin(half_upgraded(drill)),
+    ),
+    case(
+        "old-release",
+        "a node of the release before joins an upgraded cluster that is not finalized",
+        Layout { is_old: true, ..Layout::of(3, Equipment::Plain) },
+        Expected::of(Problem::VersionMismatch, ""),
+        |drill| Box::pin(old_release(drill)),
+    ),
 ];
 
 async fn no_spare(drill: &mut Drill) -> Result<(), String> {
@@ -88,7 +82,7 @@ async fn forgotten(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
     drill.testbed.operator.run_line("coracle rebalance apply --yes").await?;
     let id = pause(drill).await?;
-    drill.testbed.extras.set_clocks(FORGOTTEN_S)?;
+    drill.testbed.machines.set_clocks(FORGOTTEN_S)?;
     drill.observe().await?;
     drill.run_printed().await?;
     // In this runbook, 7 is the operation. Its second move has just begun, and takes seconds.
@@ -105,7 +99,7 @@ async fn pause(drill: &Drill) -> Result<OperationId, String> {
 
 /// Starts a fourth node, and waits until it can take replicas.
 async fn add_n4(drill: &mut Drill) -> Result<(), String> {
-    let at = drill.testbed.add_machine()?;
+    let at = drill.testbed.add_spare()?;
     drill.testbed.cluster.restart(at)?;
     let (admin, deadline) = (drill.testbed.cluster.client().admin(), Instant::now() + NOTICED_MAX);
     loop {
@@ -141,7 +135,7 @@ async fn old_release(drill: &mut Drill) -> Result<(), String> {
         drill.testbed.restart_as(at, &drill.inputs.program, Vec::new()).await?;
     }
     drill.begin().await?;
-    let at = drill.testbed.add_machine()?;
+    let at = drill.testbed.add_spare()?;
     drill.testbed.cluster.set_command(at, &old, Vec::new());
     drill.testbed.cluster.restart(at)?;
     drill.observe().await?;

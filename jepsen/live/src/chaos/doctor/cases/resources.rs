@@ -6,11 +6,13 @@ use coracle_server_diagnosis::Problem;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tonic::transport::Endpoint;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::{Case, Needs};
 use crate::chaos::doctor::drill::{Drill, Expected};
-use crate::chaos::doctor::memory_limit::MemoryLimit;
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
 use crate::chaos::doctor::writes::{Burst, Flood};
+use crate::cluster::quota::Quota;
+use crate::testbed::memory::resident;
 
 /// Number of idle connections. A fifth of the resulting limit suffices for the node's own files.
 const CONNECTIONS: usize = 300;
@@ -21,46 +23,43 @@ const HOT_KEY: Burst = Burst { puts: 400, keys: 1, value_bytes: 16 };
 
 const LAYOUT: Layout = Layout::of(3, Equipment::Plain);
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "memory",
-        about: "a node's container is no larger than its process",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::MemoryLow, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(memory(drill)),
-    },
-    Case {
-        name: "file-handles",
-        about: "idle connections take most of a node's file handles",
-        layout: LAYOUT,
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "memory",
+        "a node's container is no larger than its process",
+        LAYOUT,
+        Expected::of(Problem::MemoryLow, "n3"),
+        |drill| Box::pin(memory(drill)),
+    ),
+    case(
+        "file-handles",
+        "idle connections take most of a node's file handles",
+        LAYOUT,
         // The node refuses the harness's connections too, so it could not transfer a leadership.
-        expected: Expected { moves_leaders: false, ..Expected::of(Problem::FileHandlesLow, "n3") },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(file_handles(drill)),
-    },
-    Case {
-        name: "overload",
-        about: "bursts exceed the requests that a leader admits",
-        layout: Layout { settings: &["limits.requests_in_flight=16"], ..LAYOUT },
-        expected: Expected::of(Problem::Overloaded, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(flooded(drill, OVERLOAD, "fewer requests")),
-    },
-    Case {
-        name: "hot-key",
-        about: "one key gets 4,000 writes a second",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::HotKey, "n3"),
-        needs: Needs::WholeMachine,
-        steps: |drill| Box::pin(flooded(drill, HOT_KEY, "spread its load")),
-    },
+        Expected { moves_leaders: false, ..Expected::of(Problem::FileHandlesLow, "n3") },
+        |drill| Box::pin(file_handles(drill)),
+    ),
+    case(
+        "overload",
+        "bursts exceed the requests that a leader admits",
+        Layout { settings: &["limits.requests_in_flight=16"], ..LAYOUT },
+        Expected::of(Problem::Overloaded, "n3"),
+        |drill| Box::pin(flooded(drill, OVERLOAD, "fewer requests")),
+    ),
+    case(
+        "hot-key",
+        "one key gets 4,000 writes a second",
+        LAYOUT,
+        Expected::of(Problem::HotKey, "n3"),
+        |drill| Box::pin(flooded(drill, HOT_KEY, "spread its load")),
+    )
+    .needing(Needs::WholeMachine),
 ];
 
 async fn memory(drill: &mut Drill) -> Result<(), String> {
     let pid = drill.testbed.cluster.pid(N3).ok_or("n3 is not running")?;
     drill.begin().await?;
-    let limit = MemoryLimit::at_resident(pid)?;
+    let limit = Quota::memory(&[pid], resident(pid).ok_or("n3 has no resident size")?)?;
     drill.observe().await?;
     drill.follow_advice("more memory");
     drop(limit);

@@ -6,49 +6,46 @@ use std::fs;
 use coracle_client::ShardId;
 use coracle_server_diagnosis::Problem;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3, Testbed};
 
 /// Time after which less than a quarter of a day is left.
 const MOST_OF_A_DAY_S: i64 = 20 * 3_600;
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "expiring",
-        about: "the nodes' certificate is valid for a day, and 20 hours pass",
-        layout: Layout::of(3, Equipment::CredentialsAndClocks),
-        expected: Expected::of(Problem::CredentialExpiring, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(expiring(drill)),
-    },
-    Case {
-        name: "foreign-ca",
-        about: "a node gets the node.pem of another cluster",
-        layout: Layout::of(3, Equipment::Credentials),
-        expected: Expected {
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "expiring",
+        "the nodes' certificate is valid for a day, and 20 hours pass",
+        Layout::of(3, Equipment::CredentialsAndClocks),
+        Expected::of(Problem::CredentialExpiring, ""),
+        |drill| Box::pin(expiring(drill)),
+    ),
+    case(
+        "foreign-ca",
+        "a node gets the node.pem of another cluster",
+        Layout::of(3, Equipment::Credentials),
+        Expected {
             related: &["issuer_unreachable", "not_encrypted", "key_beside_data", "restart_blocked"],
             ..Expected::of(Problem::CredentialsRejected, "n3")
         },
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(foreign_ca(drill)),
-    },
-    Case {
-        name: "insecure",
-        about: "a node of a secured cluster is restarted with --insecure",
-        layout: Layout::of(3, Equipment::Credentials),
-        expected: Expected::of(Problem::Insecure, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(insecure(drill)),
-    },
-    Case {
-        name: "audit",
-        about: "the folder of a node's audit log disappears",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::AuditLost, "n3"),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(audit(drill)),
-    },
+        |drill| Box::pin(foreign_ca(drill)),
+    ),
+    case(
+        "insecure",
+        "a node of a secured cluster is restarted with --insecure",
+        Layout::of(3, Equipment::Credentials),
+        Expected::of(Problem::Insecure, "n3"),
+        |drill| Box::pin(insecure(drill)),
+    ),
+    case(
+        "audit",
+        "the folder of a node's audit log disappears",
+        Layout::of(3, Equipment::Plain),
+        Expected::of(Problem::AuditLost, "n3"),
+        |drill| Box::pin(audit(drill)),
+    ),
 ];
 
 /// Runs a command that replaces `node.pem`, and copies that file to every node.
@@ -61,7 +58,7 @@ async fn renew(testbed: &Testbed, line: &str) -> Result<(), String> {
 async fn expiring(drill: &mut Drill) -> Result<(), String> {
     renew(&drill.testbed, "coracle cert node --days 1").await?;
     drill.begin().await?;
-    drill.testbed.extras.set_clocks(MOST_OF_A_DAY_S)?;
+    drill.testbed.machines.set_clocks(MOST_OF_A_DAY_S)?;
     drill.observe().await?;
     drill.follow_advice("coracle cert node");
     renew(&drill.testbed, "coracle cert node --days never").await

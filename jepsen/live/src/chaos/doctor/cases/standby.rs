@@ -7,8 +7,9 @@ use std::time::Duration;
 use coracle_server_diagnosis::Problem;
 use tokio::time::sleep;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout};
 use crate::cluster::process::{Cluster, Setup};
 
@@ -16,15 +17,14 @@ use crate::cluster::process::{Cluster, Setup};
 /// would have to jump too.
 const TOLERATED: Duration = Duration::from_secs(55);
 
-pub(super) const CASES: &[Case] = &[Case {
-    name: "standby-behind",
-    about: "the follower of a standby is killed, and a minute passes",
-    layout: Layout::of(3, Equipment::Plain),
+pub(super) const CASES: &[Case<Steps>] = &[case(
+    "standby-behind",
+    "the follower of a standby is killed, and a minute passes",
+    Layout::of(3, Equipment::Plain),
     // The testbed's client serves only a primary.
-    expected: Expected { moves_leaders: false, ..Expected::of(Problem::StandbyBehind, "") },
-    needs: Needs::Nothing,
-    steps: |drill| Box::pin(behind(drill)),
-}];
+    Expected { moves_leaders: false, ..Expected::of(Problem::StandbyBehind, "") },
+    |drill| Box::pin(behind(drill)),
+)];
 
 async fn behind(drill: &mut Drill) -> Result<(), String> {
     let (_primary, url) = start_primary(drill).await?;
@@ -50,8 +50,8 @@ async fn behind(drill: &mut Drill) -> Result<(), String> {
 
 /// Returns a primary, and the URL of its continuous backup, which has a base.
 async fn start_primary(drill: &Drill) -> Result<(Cluster, String), String> {
-    let (machines, operator) = (&drill.testbed.extras, &drill.testbed.operator);
-    let (dir, bucket) = (machines.dir.join("primary"), machines.bucket().display().to_string());
+    let (extras, operator) = (&drill.testbed.extras, &drill.testbed.operator);
+    let (dir, bucket) = (extras.dir.join("primary"), extras.bucket().display().to_string());
     fs::create_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let setup = Setup {
         program: Some(operator.program.clone()),

@@ -2,61 +2,57 @@
 
 use coracle_server_diagnosis::Problem;
 
-use crate::chaos::doctor::case::{Case, Needs};
+use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout};
 
 const LAYOUT: Layout = Layout::of(3, Equipment::Clocks);
 /// A task's id, and a value that decodes as an empty task.
 const TASK: &str = "00000000000000000000000000000001 xx";
 
-pub(super) const CASES: &[Case] = &[
-    Case {
-        name: "unread",
-        about: "a subscription that keeps changes for an hour has no member for 40 minutes",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::SubscriptionLate, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(late(drill)),
-    },
-    Case {
-        name: "gap",
-        about: "a subscription that keeps changes for an hour has no member for two",
-        layout: LAYOUT,
-        expected: Expected::of(Problem::SubscriptionGap, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(gap(drill)),
-    },
-    Case {
-        name: "orphan",
-        about: "a subscription's keyspace is deleted and created again",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::SubscriptionNotHeld, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(orphan(drill)),
-    },
-    Case {
-        name: "dead-letter",
-        about: "a subscription has a dead letter",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::DeadLetters, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(dead_letter(drill)),
-    },
-    Case {
-        name: "dead-task",
-        about: "a queue has a dead task",
-        layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::DeadTasks, ""),
-        needs: Needs::Nothing,
-        steps: |drill| Box::pin(dead_task(drill)),
-    },
+pub(super) const CASES: &[Case<Steps>] = &[
+    case(
+        "unread",
+        "a subscription that keeps changes for an hour has no member for 40 minutes",
+        LAYOUT,
+        Expected::of(Problem::SubscriptionLate, ""),
+        |drill| Box::pin(late(drill)),
+    ),
+    case(
+        "gap",
+        "a subscription that keeps changes for an hour has no member for two",
+        LAYOUT,
+        Expected::of(Problem::SubscriptionGap, ""),
+        |drill| Box::pin(gap(drill)),
+    ),
+    case(
+        "orphan",
+        "a subscription's keyspace is deleted and created again",
+        Layout::of(3, Equipment::Plain),
+        Expected::of(Problem::SubscriptionNotHeld, ""),
+        |drill| Box::pin(orphan(drill)),
+    ),
+    case(
+        "dead-letter",
+        "a subscription has a dead letter",
+        Layout::of(3, Equipment::Plain),
+        Expected::of(Problem::DeadLetters, ""),
+        |drill| Box::pin(dead_letter(drill)),
+    ),
+    case(
+        "dead-task",
+        "a queue has a dead task",
+        Layout::of(3, Equipment::Plain),
+        Expected::of(Problem::DeadTasks, ""),
+        |drill| Box::pin(dead_task(drill)),
+    ),
 ];
 
 async fn abandon(drill: &mut Drill, minutes: i64) -> Result<(), String> {
     drill.testbed.operator.run_line("coracle subscription create mailer --keep 1h").await?;
     drill.begin().await?;
-    drill.testbed.extras.set_clocks(minutes * 60)?;
+    drill.testbed.machines.set_clocks(minutes * 60)?;
     drill.observe().await
 }
 

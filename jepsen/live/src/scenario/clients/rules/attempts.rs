@@ -118,7 +118,7 @@ pub(super) async fn stalled_shard(case: &Case) -> Checked {
 }
 
 /// Answers an operation with an error, in a message that names a window.
-fn refuse_with_window(call: &Call, reason: Reason, window: u32) -> Answers {
+pub(super) fn refuse_with_window(call: &Call, reason: Reason, window: u32) -> Answers {
     let (id, result) = (call.pipelined().id, Some(Answer::Error(fault(reason).to_pipeline())));
     reply(&v1::PipelineResponses { responses: vec![v1::PipelineResponse { id, result }], window })
 }

@@ -67,7 +67,7 @@ pub(super) async fn follow_files(case: &Case) -> Checked {
     let calls = case.relay.calls();
     ensure!(calls.len() == sent, "{sent} calls took {} attempts", calls.len());
     let (old, new): (Vec<_>, Vec<_>) = calls.iter().partition(|call| has(call, OLD));
-    let is_reused = old.iter().any(|call| call.connection == new[0].connection);
+    let is_reused = old.iter().any(|call| call.head.connection == new[0].head.connection);
     ensure!(!is_reused, "the new token came over an old connection");
     Ok(())
 }
@@ -98,7 +98,8 @@ pub(super) async fn keep_usable(case: &Case) -> Checked {
         case.relay.script(Call::pass);
         case.relay.disconnect();
         client.ask(get(&case.key("a"))).await?;
-        let is_kept = case.relay.calls().iter().all(|call| call.has_certificate && has(call, OLD));
+        let is_kept =
+            case.relay.calls().iter().all(|call| call.head.has_certificate && has(call, OLD));
         ensure!(is_kept, "the client has given up its credentials when the token was {token:?}");
     }
     Ok(())

@@ -1,69 +1,46 @@
-//! Stands between the clients of one case and the nodes. It records each call, and a script decides
-//! what answers the call: the node, the relay, both or neither.
+//! Scripts the proxies between the clients of one case and the nodes. This relay records each call,
+//! and the case's script decides what answers it: the node, the relay, both or neither.
 //!
-//! Every operation of a pipeline counts as a call, and goes to its node on a stream of its own. The
-//! relay also ends TLS, edits shard maps, and breaks or silences connections.
+//! Every operation of a pipeline counts as a call, goes to its node on a stream of its own, and
+//! takes the script's answers up to its response. The relay also edits shard maps.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::net::Stream;
-use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::reason::Fault;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{cluster, v1};
-use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
-use tonic::body::Body;
-use tonic::client::Grpc;
-use tonic::codegen::Service;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::codegen::http::{Request as HttpRequest, Response as HttpResponse};
-use tonic::metadata::MetadataMap;
-use tonic::server::StreamingService;
-use tonic::transport::{Channel, Server};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
 
-use crate::cluster::proxy::RawCodec;
+use crate::cluster::proxy::{Answering, Head, Proxy};
+
+pub(super) use crate::cluster::proxy::Answers;
 
 /// The round trip that maps name unless a case edits it. It is the longest that clients allow for,
 /// and gives an attempt 3.4 s and a call 29 s, so that a busy machine causes few retries.
 const ROUND_TRIP_MS: u32 = 400;
 
-/// Bytes that wait between a connection and its server. Beyond it, the writer waits.
-const BUFFER_BYTES: usize = 64 << 10;
-
-/// The encoded messages that answer a call, and its error. An operation takes them up to its
-/// response.
-pub(super) type Answers = BoxStream<'static, Result<Bytes, Status>>;
-
 type Script = Box<dyn FnMut(&Call) -> Answers + Send>;
 type MapEdit = Box<dyn FnMut(usize, &mut v1::ShardMap) + Send>;
 
-/// A listener for each node. Dropping it closes them and their connections.
+/// A proxy for each node. Dropping it closes them and their connections.
 pub(super) struct Relay {
-    /// The address of each node's listener, by the address that the node advertises.
+    /// The address of each node's proxy, by the address that the node advertises.
     pub(super) address_map: BTreeMap<String, String>,
     state: Arc<Mutex<State>>,
-    /// Ends the service of the present connections. True keeps their sockets open.
-    silences: watch::Sender<bool>,
-    _listeners: JoinSet<()>,
+    proxies: Vec<Proxy>,
 }
 
 struct State {
@@ -77,7 +54,6 @@ struct State {
     pipelines: usize,
     /// The cluster that the relay claims to be, if that is not the nodes' own.
     cluster_id: Option<String>,
-    tls: Option<TlsAcceptor>,
 }
 
 /// An operation, a scan, a delete-range or a watch, as it has arrived.
@@ -88,17 +64,11 @@ pub(super) struct Call {
     pub(super) at: Instant,
     /// The index of the node.
     pub(super) node: usize,
-    /// The client's end of the connection.
-    pub(super) connection: SocketAddr,
     /// The number of an operation's pipeline, from 1.
     pub(super) stream: usize,
-    /// Whether the client has shown a certificate.
-    pub(super) has_certificate: bool,
-    path: PathAndQuery,
-    headers: MetadataMap,
+    pub(super) head: Head,
     /// The first message; of a pipeline, one with only this operation.
     message: Bytes,
-    upstream: Channel,
 }
 
 impl Relay {
@@ -112,17 +82,22 @@ impl Relay {
             map_watches: 0,
             pipelines: 0,
             cluster_id: None,
-            tls: None,
         }));
-        let (silences, mut listeners) = (watch::Sender::new(false), JoinSet::new());
-        let mut address_map = BTreeMap::new();
+        let (mut address_map, mut proxies) = (BTreeMap::new(), Vec::new());
         for (node, (address, upstream)) in nodes.iter().cloned().enumerate() {
+            let state = state.clone();
+            let script = move |head: Head, messages: Streaming<Bytes>| -> Answering {
+                let (at, message) = (Instant::now(), Bytes::new());
+                let call = Call { number: 0, at, node, stream: 0, head, message };
+                let handler = Handler { state: state.clone(), call };
+                Box::pin(async move { handler.answer(messages).await.map(Response::new) })
+            };
             let port = if node == 0 { first.port() } else { 0 };
-            let listener = TcpListener::bind((first.ip(), port)).await?;
-            address_map.insert(address, listener.local_addr()?.to_string());
-            listeners.spawn(accept(listener, (node, upstream), state.clone(), silences.clone()));
+            let proxy = Proxy::start(SocketAddr::new(first.ip(), port), upstream, script).await?;
+            address_map.insert(address, proxy.address().to_string());
+            proxies.push(proxy);
         }
-        Ok(Relay { address_map, state, silences, _listeners: listeners })
+        Ok(Relay { address_map, state, proxies })
     }
 
     /// Lets a script answer the calls from now on. Returns those that the last one has got.
@@ -173,29 +148,29 @@ impl Relay {
 
     /// Expects TLS on new connections.
     pub(super) fn use_tls(&self, tls: TlsAcceptor) {
-        self.state.lock().tls = Some(tls);
+        self.proxies.iter().for_each(|proxy| proxy.use_tls(tls.clone()));
     }
 
     /// Closes the present connections.
     pub(super) fn disconnect(&self) {
-        self.silences.send_replace(false);
+        self.proxies.iter().for_each(Proxy::disconnect);
     }
 
     /// Leaves the present connections open, but no longer reads or writes them.
     pub(super) fn silence(&self) {
-        self.silences.send_replace(true);
+        self.proxies.iter().for_each(Proxy::silence);
     }
 }
 
 impl Call {
     /// Returns whether this is a call of the gRPC method with this name.
     pub(super) fn is(&self, method: &str) -> bool {
-        self.path.path().rsplit('/').next() == Some(method)
+        self.head.method() == method
     }
 
     /// Returns a header, or an empty text.
     pub(super) fn header(&self, name: &str) -> &str {
-        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        self.head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     /// Decodes the request of a call of `method`. Any other call has an empty one.
@@ -237,19 +212,13 @@ impl Call {
 
     /// Returns the node's answers. The node gets the call when they are first polled.
     pub(super) fn pass(&self) -> Answers {
-        let Call { path, mut headers, message, upstream, .. } = self.clone();
+        let Call { mut head, message, .. } = self.clone();
         // The relay judges the first two itself, and can edit only whole maps.
         for name in ["authorization", cluster::HEADER, cluster::HAVE_EPOCH] {
-            headers.remove(name);
+            head.headers.remove(name);
         }
-        let open = async move {
-            let mut node = Grpc::new(upstream);
-            node.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            let mut request = Request::new(stream::iter([message]));
-            *request.metadata_mut() = headers;
-            node.streaming(request, path, RawCodec).await.map(Response::into_inner)
-        };
-        stream::once(open).try_flatten().boxed()
+        let answering = head.forward(stream::iter([message]));
+        stream::once(answering).map_ok(Response::into_inner).try_flatten().boxed()
     }
 
     /// Passes the call, and drops the node's answers.
@@ -287,78 +256,19 @@ fn response(id: u64, answer: Answer) -> v1::PipelineResponses {
     v1::PipelineResponses { responses, window: 0 }
 }
 
-async fn accept(
-    listener: TcpListener,
-    (node, upstream): (usize, Channel),
-    state: Arc<Mutex<State>>,
-    silences: watch::Sender<bool>,
-) {
-    let mut connections = JoinSet::new();
-    while let Ok((socket, connection)) = listener.accept().await {
-        while connections.try_join_next().is_some() {}
-        let call = Call {
-            number: 0,
-            at: Instant::now(),
-            node,
-            connection,
-            stream: 0,
-            has_certificate: false,
-            path: PathAndQuery::from_static("/"),
-            headers: MetadataMap::new(),
-            message: Bytes::new(),
-            upstream: upstream.clone(),
-        };
-        connections
-            .spawn(Handler { state: state.clone(), call }.serve(socket, silences.subscribe()));
-    }
-}
-
-/// The server of one connection, or of one call on it.
-#[derive(Clone)]
+/// The server of one gRPC call.
 struct Handler {
     state: Arc<Mutex<State>>,
-    /// What is known so far of its calls.
+    /// What is known so far of the call, or of its operations.
     call: Call,
 }
 
 impl Handler {
-    async fn serve(
-        mut self,
-        socket: TcpStream,
-        mut silences: watch::Receiver<bool>,
-    ) -> io::Result<()> {
-        socket.set_nodelay(true)?;
-        let tls = self.state.lock().tls.clone();
-        let mut socket: Box<dyn Stream> = match tls {
-            Some(tls) => {
-                let socket = tls.accept(socket).await?;
-                self.call.has_certificate = socket.get_ref().1.peer_certificates().is_some();
-                Box::new(socket)
-            }
-            None => Box::new(socket),
-        };
-        // tonic serves `far` in a task that ends once `near` is dropped.
-        let (mut near, far) = tokio::io::duplex(BUFFER_BYTES);
-        let server = Server::builder().max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32);
-        let incoming = stream::iter([Ok::<_, Infallible>(far)]);
-        server.serve_with_incoming(self, incoming).await.map_err(io::Error::other)?;
-        tokio::select! {
-            biased;
-            _ = silences.changed() => {}
-            copied = copy_bidirectional(&mut socket, &mut near) => return copied.map(drop),
-        }
-        if *silences.borrow() {
-            std::future::pending::<()>().await;
-        }
-        Ok(())
-    }
-
-    async fn answer(mut self, request: Request<Streaming<Bytes>>) -> Result<Answers, Status> {
-        let (headers, _, mut messages) = request.into_parts();
+    async fn answer(mut self, mut messages: Streaming<Bytes>) -> Result<Answers, Status> {
         if let Some(own) = &self.state.lock().cluster_id {
-            cluster::check(headers.get(cluster::HEADER).map(|id| id.as_bytes()), own)?;
+            let named = self.call.head.headers.get(cluster::HEADER);
+            cluster::check(named.map(|id| id.as_bytes()), own)?;
         }
-        self.call.headers = headers;
         if self.call.is("Pipeline") {
             self.call.stream = {
                 let mut state = self.state.lock();
@@ -415,37 +325,5 @@ impl Handler {
             (self.state.lock().map_edit)(self.call.node, map);
         }
         response.encode_to_vec().into()
-    }
-}
-
-impl Service<HttpRequest<Body>> for Handler {
-    type Response = HttpResponse<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<HttpResponse<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: HttpRequest<Body>) -> Self::Future {
-        let mut handler = self.clone();
-        if let Some(path) = request.uri().path_and_query() {
-            handler.call.path = path.clone();
-        }
-        // Bidirectional streaming can carry every kind of method.
-        Box::pin(
-            async move { Ok(tonic::server::Grpc::new(RawCodec).streaming(handler, request).await) },
-        )
-    }
-}
-
-impl StreamingService<Bytes> for Handler {
-    type Response = Bytes;
-    type ResponseStream = Answers;
-    type Future = BoxFuture<'static, Result<Response<Answers>, Status>>;
-
-    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let handler = self.clone();
-        Box::pin(async move { handler.answer(request).await.map(Response::new) })
     }
 }

@@ -11,6 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::attempts::refuse_with_window;
 use super::case::{
     Case, Checked, KEYSPACE, PATIENCE_MS, are_random, base64, batch, ensure, fails, fault, gaps,
     get, put,
@@ -143,6 +144,13 @@ pub(super) async fn stay_with_leader(case: &Case) -> Checked {
     fails(client.ask(put(&case.key("a"), "")).await, ErrorKind::NotAllowed, Outcome::NotApplied)?;
     let nodes: Vec<usize> = case.relay.calls().iter().map(|call| call.node).collect();
     ensure!(nodes == [0; 4], "the attempts went to the nodes {nodes:?}");
+    case.relay.script(|call| match call.number {
+        0 => refuse_with_window(call, Reason::OutcomeUnknown, 1),
+        _ => call.pass(),
+    });
+    client.ask_within(PATIENCE_MS, put(&case.key("a"), "")).await?;
+    let node = case.relay.calls()[1].node;
+    ensure!(node == 0, "a late write has left its overloaded leader for node {node}");
     Ok(())
 }
 

@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::super::testbed::{NODES, REQUEST_TIMEOUT, Testbed};
+use super::super::extras::{Extras, NODES, REQUEST_TIMEOUT};
 use super::trend::{self, SAMPLES_MIN, Trend};
 use crate::chart::{self, LineChart, short};
 use crate::testbed::disk_usage::bytes_under;
-use crate::testbed::{Quantiles, memory, until};
+use crate::testbed::{Quantiles, Testbed, memory, until};
 
 const MIB: f64 = 1_048_576.0;
 
@@ -50,7 +50,7 @@ impl Samples {
     }
 
     /// Reads what the nodes and the backup use.
-    pub(super) async fn read_cluster(&mut self, testbed: &Testbed) -> Result<(), String> {
+    pub(super) async fn read_cluster(&mut self, testbed: &Testbed<Extras>) -> Result<(), String> {
         let mib_under = |dir: &Path| match bytes_under(dir) {
             Ok(bytes) => Ok(bytes as f64 / MIB),
             Err(error) => Err(format!("{}: {error}", dir.display())),
@@ -104,7 +104,7 @@ impl Samples {
     }
 
     /// Records the series that grow as a violation. Fails if the run is too short.
-    pub(super) fn judge(&self, testbed: &mut Testbed) -> Result<(), String> {
+    pub(super) fn judge(&self, testbed: &mut Testbed<Extras>) -> Result<(), String> {
         let too_short = format!("too short to judge: a trend needs {SAMPLES_MIN} minutes");
         if self.samples.is_empty() {
             return Err(too_short);
