@@ -184,7 +184,7 @@ build_previous() {
 # and real clusters.
 first_tier='kind(test)
   & (not package(coracle-jepsen) | test(/^simulation::(many_seeds_pass|transactions_)/))
-  & (not test(/^e2e::/) | test(/^e2e::(contract|faults|lock|demo|kill_all)::/))'
+  & (not test(/^e2e::/) | test(/^e2e::(contract|lock|demo|kill_all)::|_leader_fails_over$/))'
 
 # The second tier is every other test, except the long simulations.
 second_tier="not ($first_tier) & not (package(coracle-jepsen) & test(::long::))"
@@ -336,7 +336,7 @@ verify_scripts() {
   "$venv/bin/ruff" check --no-cache --quiet .
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
-  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py benches/observe.py \
+  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py \
     storage/tests/decrypt_golden.py
   # Checks storage/FORMAT.md against the encrypted golden files.
   "$venv/bin/python" -B storage/tests/decrypt_golden.py
@@ -468,20 +468,13 @@ case "$command" in
     ;;
   bench)
     use_profile "${CORACLE_PROFILE:-release}"
-    case "${1:-}" in
-      # The benchmark gets etcd and Valkey from deploy/tool. valgrind counts instructions.
-      setup | report | compare | watch | transactions | observe) install_packages valgrind ;;
-      clients)
-        build_for_speed --lib
-        develop "$out"
-        client/go/check driver
-        ;;
-    esac
+    if [[ ${1:-} == clients ]]; then
+      build_for_speed --lib
+      develop "$out"
+      client/go/check driver
+    fi
     build_for_speed
     [[ ${1:-} == setup ]] && set -- peers
-    if [[ ${1:-} == observe ]]; then
-      exec python3 -B benches/observe.py --programs "$out" "${@:2}"
-    fi
     exec "$out/coracle-bench" "$@"
     ;;
   *)
@@ -501,7 +494,8 @@ case "$command" in
 ./x jepsen    run the fault harness
 ./x soak [PART…]   run `test long` and a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
-./x bench report [--quick]   compare with etcd, Valkey and RocksDB; write the performance pages
+./x bench report [--quick]   compare with etcd, Valkey and RocksDB
+./x bench versus OLD NEW     compare two builds of the server in turn
 ./x bench large   measure a large shard, and data ten times the memory budget, as root
 
 CORACLE_PROFILE chooses another build for sim, jepsen, soak and bench: `dev` shares that of the

@@ -1,10 +1,8 @@
 //! Measures the Python, Node.js and Go clients beside the Rust client, and beside redis-py and
-//! ioredis on Redis. Both servers stay up, the clients take turns, and ratios are formed within a
-//! round.
+//! ioredis on Redis. Both servers stay up, and the clients take turns.
 
 mod plan;
 mod programs;
-mod page;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +12,17 @@ use coracle_client::{Client, EntityRule, Error, Operation, Version};
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::{Binding, System};
-use crate::cluster::{Cluster, ClusterOptions, connect, program};
+use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::metrics::ThreadTimes;
+use crate::page;
 use crate::peer::redis::Redis;
 use crate::results::Results;
 use crate::rounds::{self, KEYS, RoundsOptions, turns};
 use crate::testbed::{SHARDS, preload};
 use crate::workload::{Mix, Workload};
-use plan::{AIMS, CHANGE_BYTES, CHANGES, Figures, LOADS, Library, Load, Timing};
+use plan::{CHANGE_BYTES, CHANGES, FIGURES, Figures, LOADS, Library, Load, Timing};
 use programs::Programs;
 
 /// Rounds, with and without `--quick`.
@@ -33,18 +32,16 @@ const ROUNDS_FULL: usize = 5;
 /// Changes that are written in one batch, and so to one entity.
 const BATCH_CHANGES: u32 = 1_000;
 
-/// Runs the benchmark. Fails if a call fails, a value is wrong, or an aim is missed.
+/// Runs the benchmark. Fails if a call fails or a value is wrong.
 pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let (program, dir) = (program(opts.program.clone())?, opts.dir.clone());
-    let mut programs = Programs::install(&dir, progress).await?;
+    let nodes = opts.cluster(3, SHARDS)?;
+    let mut programs = Programs::install(&opts.dir, progress).await?;
     let workload = rounds::workload(Mix::reads(100))?;
 
-    let redis = Redis::start(&dir).await?;
+    let redis = Redis::start(&opts.dir).await?;
     let checker = || Arc::new(AnswerChecker::new(KEYS));
     let loader = System::new("Redis", vec![Binding::Redis(redis.connection())], checker());
     preload(&loader, &workload, progress).await?;
-    let (settings, credentials) = (Vec::new(), None);
-    let nodes = ClusterOptions { program, nodes: 3, shards: SHARDS, dir, settings, credentials };
     let cluster = Cluster::start(&nodes).await?;
     let clients = connect(&cluster.addresses(), 1)?;
     let rust = System::from_clients(&clients, "default", checker());
@@ -72,13 +69,22 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     }
     cluster.stop().await;
 
-    let setup = page::Setup { is_quick: opts.quick, rounds, timing, versions: programs.versions() };
-    opts.publish_page("clients.md", &page::text(&results, &workload, &setup))?;
-    opts.publish_aims("Clients", &page::aims(&results))?;
-    match AIMS.iter().filter(|aim| !aim.is_met(&results)).count() {
-        0 => Ok(()),
-        missed => Err(Failure::new(format!("{missed} of {} aims are missed", AIMS.len()))),
+    for figure in FIGURES {
+        let text = format!("{}\n{}.", table(&results, figure), programs.versions());
+        opts.page.publish(&format!("clients-{figure}"), &text)?;
     }
+    Ok(())
+}
+
+/// Renders one of the [`FIGURES`], with a row for each library and a column for each load.
+fn table(results: &Results, figure: &str) -> String {
+    let rows = Library::ALL.map(|library| {
+        let mut row = vec![library.name().to_owned()];
+        row.extend(LOADS.map(|load| results.shown(&format!("{}/{figure}", load.cell(library)))));
+        row
+    });
+    let heading: Vec<&str> = ["client"].into_iter().chain(LOADS.map(|load| load.name)).collect();
+    page::table(&heading, 1, &rows)
 }
 
 /// Writes the changes that all watches read, and returns the version before them. Each value begins

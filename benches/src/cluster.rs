@@ -1,24 +1,23 @@
-//! Starts and stops a cluster of local server processes. It runs the shipped binary and uses only
-//! public interfaces.
+//! Starts a cluster with the fault harness's launcher, on the disk under test and with a release's
+//! settings, and sums what its processes use.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_client::admin::Init;
 use coracle_client::{Client, Credentials};
+use coracle_jepsen_live::cluster::process::{self, Setup, server_binary};
 use tempfile::TempDir;
 
 use crate::failure::Failure;
-use crate::metrics::Scrape;
-use crate::process::{Process, START_DEADLINE, free_ports};
+use crate::metrics::{self, Scrape};
 
 /// Overrides for nodes that share one machine. Every node has a replica of every shard, so its
 /// caches are sized for a million keys of 256 bytes, plus older versions.
-const SETTINGS: &[&str] = &["storage.memory_budget=2GiB", "observability.log_filter=warn"];
+const SETTINGS: [&str; 2] = ["storage.memory_budget=2GiB", "observability.log_filter=warn"];
 
 /// Options for starting a cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClusterOptions {
     /// Path of the `coracle` binary.
     pub program: PathBuf,
@@ -30,146 +29,137 @@ pub struct ClusterOptions {
     pub dir: PathBuf,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
+    /// Environment variables of the nodes.
+    pub variables: Vec<(String, String)>,
     /// The nodes' credentials file; `None` for plain text.
     pub credentials: Option<PathBuf>,
 }
 
 /// A running cluster. Dropping it kills the nodes and removes their data.
 pub struct Cluster {
-    nodes: Vec<Node>,
+    processes: process::Cluster,
+    program: PathBuf,
     // Declared last, so that the processes are killed before their directory is removed.
-    _dir: TempDir,
+    dir: TempDir,
 }
 
-struct Node {
-    process: Process,
-    client: SocketAddr,
-    http: SocketAddr,
+impl ClusterOptions {
+    /// Returns these options with one more setting, which overrides the earlier ones.
+    pub fn with_setting(&self, setting: impl Into<String>) -> ClusterOptions {
+        let mut opts = self.clone();
+        opts.settings.push(setting.into());
+        opts
+    }
 }
 
 impl Cluster {
     /// Starts the nodes and bootstraps the cluster.
     pub async fn start(opts: &ClusterOptions) -> Result<Cluster, Failure> {
         let cluster = Cluster::start_empty(opts).await?;
-        let client = connect_as(&cluster.addresses(), opts.credentials.as_deref())?;
+        // The launcher's own `init` would replace the default number of shards by 16.
         let init = Init { shards: opts.shards, replicas: 0, nodes: opts.nodes as u32 };
-        client.admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
-        client.close().await;
+        cluster.client().admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
         Ok(cluster)
     }
 
     /// Starts the nodes, and leaves them without a cluster.
     pub async fn start_empty(opts: &ClusterOptions) -> Result<Cluster, Failure> {
-        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&opts.dir);
-        let dir =
-            dir.map_err(Failure::of(format!("create a directory in {}", opts.dir.display())))?;
-        let ports = free_ports(Ipv4Addr::LOCALHOST.into(), opts.nodes * 3)?;
-        let peers: Vec<SocketAddr> = (0..opts.nodes).map(|node| ports[node * 3 + 1]).collect();
-        let nodes = ports.chunks(3).enumerate();
-        let nodes = nodes.map(|(at, ports)| Node::start(opts, dir.path(), at, ports, &peers));
-        let mut cluster = Cluster { nodes: nodes.collect::<Result<_, _>>()?, _dir: dir };
-        let client = connect_as(&cluster.addresses(), opts.credentials.as_deref())?;
-        let deadline = Instant::now() + START_DEADLINE;
-        for node in &mut cluster.nodes {
-            let address = node.client.to_string();
-            let answers = || async { client.admin().node_status(&address).await.is_ok() };
-            node.process.wait_for(deadline, answers).await?;
-        }
-        client.close().await;
-        Ok(cluster)
+        let dir = temporary_dir(&opts.dir)?;
+        let mut settings = Vec::from(SETTINGS.map(str::to_owned));
+        settings.extend(opts.settings.iter().cloned());
+        let flags = opts.credentials.iter().map(|file| format!("--credentials={}", file.display()));
+        let flags: Vec<String> = flags.collect();
+        let setup = Setup {
+            program: Some(opts.program.clone()),
+            nodes: opts.nodes,
+            settings,
+            keeps_defaults: true,
+            stays_empty: true,
+            flags: vec![flags; opts.nodes],
+            variables: opts.variables.clone(),
+            credentials: opts.credentials.as_deref().map(Credentials::file),
+            dir: Some(dir.path().to_owned()),
+            ..Setup::default()
+        };
+        let processes = process::Cluster::start_with(setup).await;
+        let processes = processes.map_err(Failure::of("start the nodes"))?;
+        Ok(Cluster { processes, program: opts.program.clone(), dir })
+    }
+
+    /// Returns a client with the nodes' own credentials.
+    pub fn client(&self) -> &Client {
+        self.processes.client()
+    }
+
+    /// Returns the binary that the nodes run.
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
+    /// Returns the directory of the nodes' data and logs.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Returns the nodes' client addresses.
     pub fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.client.to_string()).collect()
+        self.processes.addresses()
     }
 
     /// Returns the number of nodes.
     pub fn nodes(&self) -> usize {
-        self.nodes.len()
+        self.processes.len()
     }
 
     /// Returns the nodes' process ids.
     pub fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(|node| node.process.id()).collect()
+        (0..self.nodes()).filter_map(|at| self.processes.pid(at)).collect()
     }
 
     /// Returns the metrics summed over all nodes.
     pub async fn metrics(&self) -> Result<Scrape, Failure> {
         let mut all = Scrape::default();
-        for node in &self.nodes {
-            all.add(&Scrape::read(node.http).await?);
+        for at in 0..self.nodes() {
+            all.add(&Scrape::read(self.processes.http(at)).await?);
         }
         Ok(all)
     }
 
     /// Returns the total CPU time of all nodes.
     pub fn cpu_time(&self) -> Duration {
-        self.nodes.iter().map(|node| node.process.cpu_time()).sum()
+        self.pids().into_iter().map(Some).map(metrics::cpu_time).sum()
     }
 
     /// Returns the total memory use of all nodes.
     pub fn memory_bytes(&self) -> u64 {
-        self.nodes.iter().map(|node| node.process.memory_bytes()).sum()
+        self.total(metrics::memory_bytes)
     }
 
-    /// Returns the total bytes that the nodes have written to disk.
-    pub fn written_bytes(&self) -> u64 {
-        self.nodes.iter().map(|node| node.process.written_bytes()).sum()
+    /// Returns the nodes' total of a counter, such as [`metrics::written_bytes`].
+    pub fn total(&self, counter: fn(u32) -> u64) -> u64 {
+        self.pids().into_iter().map(counter).sum()
     }
 
-    /// Returns the nodes' total of [`Process::output_bytes`].
-    pub fn output_bytes(&self) -> u64 {
-        self.nodes.iter().map(|node| node.process.output_bytes()).sum()
-    }
-
-    /// Returns the total bytes that the nodes have read from disk.
-    pub fn disk_read_bytes(&self) -> u64 {
-        self.nodes.iter().map(|node| node.process.disk_read_bytes()).sum()
+    /// Fails with the end of its log if a node has ended by itself.
+    pub fn check_running(&mut self) -> Result<(), Failure> {
+        self.processes.unexpected_exit().map_or(Ok(()), |why| Err(Failure::new(why)))
     }
 
     /// Kills one node, and waits for it to exit.
-    pub async fn kill(&mut self, at: usize) {
-        self.nodes[at].process.stop().await;
+    pub fn kill(&mut self, at: usize) -> Result<(), Failure> {
+        self.processes.kill(at).map_err(Failure::of("kill a node"))
     }
 
-    /// Kills the nodes, waits for them to exit, and removes their data.
-    pub async fn stop(mut self) {
-        for node in &mut self.nodes {
-            node.process.stop().await;
-        }
+    /// Closes [`Cluster::client`], kills the nodes, and removes their data.
+    pub async fn stop(self) {
+        self.client().clone().close().await;
     }
 }
 
-impl Node {
-    fn start(
-        opts: &ClusterOptions,
-        dir: &Path,
-        at: usize,
-        ports: &[SocketAddr],
-        peers: &[SocketAddr],
-    ) -> Result<Node, Failure> {
-        let [client, peer, http] = [ports[0], ports[1], ports[2]];
-        let join: Vec<String> = peers.iter().map(SocketAddr::to_string).collect();
-        let data_dir = dir.join(format!("node{}", at + 1));
-        let mut args = vec![
-            "server".to_owned(),
-            format!("--data-dir={}", data_dir.display()),
-            format!("--listen={client}"),
-            format!("--peer-listen={peer}"),
-            format!("--http-listen={http}"),
-            format!("--join={}", join.join(",")),
-            format!("--zone=z{at}"),
-            format!("--exit-with-parent={}", std::process::id()),
-        ];
-        args.extend(
-            opts.credentials.iter().map(|file| format!("--credentials={}", file.display())),
-        );
-        let settings = SETTINGS.iter().copied().chain(opts.settings.iter().map(String::as_str));
-        args.extend(settings.map(|setting| format!("--set={setting}")));
-        let process = Process::start(&opts.program, &args, data_dir.with_extension("log"))?;
-        Ok(Node { process, client, http })
-    }
+/// Creates a directory below `parent`, which is removed on drop.
+pub fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
+    let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(parent);
+    dir.map_err(Failure::of(format!("create a directory in {}", parent.display())))
 }
 
 /// Creates clients that do not share connections.
@@ -186,19 +176,10 @@ pub fn connect_as(seeds: &[String], credentials: Option<&Path>) -> Result<Client
     builder.connect_lazy().map_err(Failure::of("make a client"))
 }
 
-/// Returns the given server binary, or else the `coracle` next to this binary.
+/// Returns the given server binary, or else the `coracle` next to this binary. Fails if it does not
+/// exist.
 pub fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
-    given.map_or_else(default_program, Ok)
-}
-
-fn default_program() -> Result<PathBuf, Failure> {
-    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
-    let program = this.with_file_name("coracle");
-    match program.exists() {
-        true => Ok(program),
-        false => {
-            let text = format!("{} not found: build it, or pass --program", program.display());
-            Err(Failure::new(text))
-        }
-    }
+    let program = server_binary(given).map_err(Failure::new)?;
+    // A bare file name would be looked up in the PATH.
+    std::path::absolute(program).map_err(Failure::of("locate a program"))
 }

@@ -1,23 +1,20 @@
 //! Measures one node with much data: how a get's cost grows with its shard, the bytes written per
 //! byte put, and reads and overwrites of data that fit neither the budget nor the page cache.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use coracle_jepsen_live::cluster::quota::Quota;
 
 use crate::backup::parse_size;
-use crate::client_cost::with_baseline;
 use crate::cluster::{ClusterOptions, program};
 use crate::failure::Failure;
-use crate::page::aims_table;
-use crate::process::Quota;
+use crate::metrics::written_bytes;
+use crate::page::{self, PageOptions};
 use crate::results::Results;
-use crate::versus::Program;
-use crate::{aims, section};
 
 mod node;
-mod page;
 
 use node::Node;
 
@@ -28,6 +25,19 @@ const RECORD_BYTES: u64 = 16 + VALUE_BYTES as u64;
 /// Ratio of the large shard to the small one, and of the data to the memory budget.
 const FACTOR: u64 = 10;
 const MIB: f64 = (1 << 20) as f64;
+
+/// The rows of the table `large-memory`: label and cell.
+const MEMORY_ROWS: [(&str, &str); 9] = [
+    ("gets per second", "get"),
+    ("server's µs per get", "get, µs"),
+    ("gets of absent keys per second", "absent get"),
+    ("server's µs per absent key", "absent get, µs"),
+    ("scan, MB per second", "scan"),
+    ("overwrites in the mean second", "mean second"),
+    ("overwrites in the worst second", "worst second"),
+    ("seconds below half the mean", "slow seconds"),
+    ("peak MiB during the overwrites", "peak MiB"),
+];
 
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -58,18 +68,14 @@ pub struct LargeOptions {
     /// Measure only this part
     #[arg(long, value_enum, value_name = "PART")]
     only: Option<Part>,
-    /// Also measure this earlier `coracle` binary, in turn
-    #[arg(long, value_name = "FILE")]
-    baseline: Option<PathBuf>,
     /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// Also write performance/large.md in this directory, and the aims
-    #[arg(long, value_name = "D")]
-    docs: Option<PathBuf>,
+    #[command(flatten)]
+    page: PageOptions,
 }
 
 impl LargeOptions {
@@ -79,72 +85,46 @@ impl LargeOptions {
         self.budget * 2 + (256 << 20)
     }
 
-    fn cluster(&self, program: &Path, shards: u32) -> ClusterOptions {
+    fn cluster(&self, shards: u32) -> Result<ClusterOptions, Failure> {
         let settings = vec![format!("storage.memory_budget={}MiB", self.budget >> 20)];
-        let (program, dir) = (program.to_owned(), self.dir.clone());
-        ClusterOptions { program, nodes: 1, shards, dir, settings, credentials: None }
+        let (program, dir) = (program(self.program.clone())?, self.dir.clone());
+        Ok(ClusterOptions { program, nodes: 1, shards, dir, settings, ..ClusterOptions::default() })
     }
 }
 
-/// Runs the parts, and publishes each when it ends. Fails if a response was wrong or an aim is
-/// missed.
+/// Runs the parts, and publishes each when it ends. Fails if a response was wrong.
 pub async fn run(opts: LargeOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let ours = program(opts.program.clone())?;
-    let programs = with_baseline(&ours, opts.baseline.as_deref());
-    for (name, path) in &programs {
-        Program::new(*name, path)?;
-    }
-    let mut results = Results::default();
     for part in [Part::Shard, Part::Memory] {
         if opts.only.is_some_and(|only| only != part) {
             continue;
         }
-        for (name, path) in &programs {
-            let progress = |text: &str| progress(&format!("{name}: {text}"));
-            let mut turn = Turn { opts: &opts, name, results: &mut results, progress: &progress };
-            match part {
-                Part::Shard => turn.growing_shard(path).await?,
-                Part::Memory => turn.beyond_memory(path).await?,
-            }
-        }
-        results.check_responses()?;
-        let (title, text) = page::part(part, &opts, &results);
-        println!("{title}\n\n{text}");
-        if let Some(docs) = &opts.docs {
-            let (manual, compared) = section::split(&text);
-            section::Section::Large.save(docs, title, &manual)?;
-            let aims = match part {
-                Part::Shard => aims::of_large_shard(&results),
-                Part::Memory => aims::of_overwrites(&results),
-            };
-            section::save_aims(docs, title, &format!("{}{compared}", aims_table(&aims)))?;
-        }
+        let mut turn = Turn { opts: &opts, results: Results::default(), progress };
+        let (name, table) = match part {
+            Part::Shard => ("large-shard", turn.growing_shard().await?),
+            Part::Memory => ("large-memory", turn.beyond_memory().await?),
+        };
+        turn.results.check_responses()?;
+        opts.page.publish(name, &(table + &turn.results.failures_text()))?;
     }
-    let aims = [aims::of_large_shard(&results), aims::of_overwrites(&results)].concat();
-    print!("{}", aims_table(&aims));
-    match aims.iter().any(|aim| aim.is_met() == Some(false)) {
-        true => Err(Failure::new("an aim is missed: see the table above")),
-        false => Ok(()),
-    }
+    Ok(())
 }
 
-/// One program's turn at a part.
+/// The measurement of one part.
 struct Turn<'a> {
     opts: &'a LargeOptions,
-    name: &'a str,
-    results: &'a mut Results,
+    results: Results,
     progress: &'a dyn Fn(&str),
 }
 
 impl Turn<'_> {
     fn figure(&mut self, cell: &str, figure: f64) {
         (self.progress)(&format!("{cell}: {figure:.2}"));
-        self.results.record_figure(&format!("{cell}/{}", self.name), figure);
+        self.results.record_figure(cell, figure);
     }
 
     async fn gets(&mut self, node: &Node<'_>, cell: &str, absent: bool) -> Result<(), Failure> {
         let gets = node.gets(Duration::from_secs(self.opts.seconds), absent).await?;
-        self.results.record(&format!("{cell}/{}", self.name), gets.row);
+        self.results.record(cell, gets.row);
         self.figure(&format!("{cell}, µs"), gets.micros);
         self.figure(&format!("{cell}, disk KiB"), gets.disk_bytes / 1024.0);
         Ok(())
@@ -152,29 +132,40 @@ impl Turn<'_> {
 
     /// Fills one shard to a tenth and then to the whole. The page cache is not limited, but some
     /// kernels evict idle pages anyway, so the disk's reads are reported beside a get's cost.
-    async fn growing_shard(&mut self, program: &Path) -> Result<(), Failure> {
-        let mut node = Node::start(&self.opts.cluster(program, 1), self.progress).await?;
+    async fn growing_shard(&mut self) -> Result<String, Failure> {
+        let mut node = Node::start(&self.opts.cluster(1)?, self.progress).await?;
         let tenth = (self.opts.size / RECORD_BYTES).div_ceil(FACTOR);
-        let before = node.cluster.written_bytes();
+        let before = node.cluster.total(written_bytes);
         for (cell, keys) in [("small get", tenth), ("large get", tenth * FACTOR)] {
             node.grow_to(keys).await?;
             self.gets(&node, cell, false).await?;
         }
-        let written = node.cluster.written_bytes().saturating_sub(before);
+        let written = node.cluster.total(written_bytes).saturating_sub(before);
         // A file system in memory counts no writes.
         if written > 0 {
-            self.figure("written", written as f64 / (tenth * FACTOR * RECORD_BYTES) as f64);
+            self.figure(
+                "large get, written",
+                written as f64 / (tenth * FACTOR * RECORD_BYTES) as f64,
+            );
         }
         node.stop().await;
-        Ok(())
+        let sizes = [("small get", self.opts.size / FACTOR), ("large get", self.opts.size)];
+        let rows = sizes.map(|(cell, bytes)| {
+            let mut row = vec![(bytes >> 20).to_string()];
+            let figures = ["", ", µs", ", disk KiB", ", written"];
+            row.extend(figures.map(|figure| self.results.shown(&format!("{cell}{figure}"))));
+            row
+        });
+        let heading = ["MiB", "gets/s", "µs per get", "KiB read per get", "written per byte put"];
+        Ok(page::table(&heading, 0, &rows))
     }
 
-    async fn beyond_memory(&mut self, program: &Path) -> Result<(), Failure> {
-        let mut node = Node::start(&self.opts.cluster(program, 0), self.progress).await?;
+    async fn beyond_memory(&mut self) -> Result<String, Failure> {
+        let mut node = Node::start(&self.opts.cluster(0)?, self.progress).await?;
         // Before the load, because a page counts for the group that first touches it.
-        let quota = Quota::memory(&node.cluster.pids(), self.opts.limit_bytes())?;
+        let quota = Quota::memory(&node.cluster.pids(), self.opts.limit_bytes());
+        let quota = quota.map_err(Failure::new)?;
         self.figure("empty MiB", node.cluster.memory_bytes() as f64 / MIB);
-        self.figure("budget MiB", self.opts.budget as f64 / MIB);
         node.grow_to((self.opts.budget * FACTOR).div_ceil(RECORD_BYTES)).await?;
         self.gets(&node, "get", false).await?;
         self.gets(&node, "absent get", true).await?;
@@ -189,6 +180,8 @@ impl Turn<'_> {
         self.figure("peak MiB", peak as f64 / MIB);
         node.stop().await;
         drop(quota);
-        Ok(())
+        let rows =
+            MEMORY_ROWS.map(|(label, cell)| vec![label.to_owned(), self.results.shown(cell)]);
+        Ok(page::table(&["figure", "measured"], 1, &rows))
     }
 }

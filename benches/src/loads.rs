@@ -1,28 +1,26 @@
 //! Measures what an ordinary application gets: latency and cores at fixed rates from many small
 //! clients, and the cost of lone calls and of an idle cluster.
 
-use std::fmt::Write as _;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_client::Client;
 use futures_util::future::join_all;
 
-use crate::answer_check::AnswerChecker;
 use crate::binding::System;
-use crate::cluster::{Cluster, ClusterOptions, connect, program};
+use crate::cluster::{Cluster, ClusterOptions, connect, connect_as};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, NOT_STARTED};
 use crate::metrics::ThreadTimes;
-use crate::report::{self, Row};
+use crate::page::{self, NONE};
+use crate::report::Row;
 use crate::results::{Quantile, Results};
-use crate::rounds::{self, KEYS, RoundsOptions, announced, order};
+use crate::rounds::{self, KEYSPACE, RoundsOptions, announced, order};
 use crate::workload::Mix;
 
 /// Offered calls per second. 0 stands for one caller that waits for each answer.
 const RATES: [u64; 3] = [1_000, 10_000, 0];
 /// The mixes, each with its percentage of gets. A lone caller runs only the first two.
-const MIXES: [(&str, u32); 3] = [("gets", 100), ("puts", 0), ("90 % gets", 90)];
+const MIXES: [(&str, u32); 3] = [("gets", 100), ("puts", 0), ("mixed", 90)];
 /// Client instances, which share no connections.
 const CLIENTS: usize = 100;
 const CALLERS_PER_CLIENT: usize = 4;
@@ -33,7 +31,7 @@ const WINDOW: Duration = Duration::from_secs(3);
 /// rest allows for the calls in flight at its end.
 const REACHED_MIN: f64 = 0.98;
 
-/// One row of the page.
+/// One row of the table.
 #[derive(Clone, Copy)]
 struct Load {
     rate: u64,
@@ -50,9 +48,7 @@ struct Target {
 
 /// Runs the benchmark. Fails if a response is wrong.
 pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let (program, dir) = (program(opts.program.clone())?, opts.dir.clone());
-    let (settings, credentials) = (Vec::new(), None);
-    let nodes = ClusterOptions { program, nodes: 3, shards: 0, dir, settings, credentials };
+    let nodes = opts.cluster(3, 0)?;
     let loads: Vec<Load> = RATES.into_iter().flat_map(loads_at).collect();
     let (rounds, mut results) = (opts.rounds(1, 3), Results::default());
     let mut target = Target::start(&nodes).await?;
@@ -75,7 +71,7 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     }
     target.cluster.stop().await;
     results.check_responses()?;
-    opts.publish_page("loads.md", &page(&results, rounds))
+    opts.page.publish("loads", &table(&results, &loads))
 }
 
 fn loads_at(rate: u64) -> impl Iterator<Item = Load> {
@@ -85,12 +81,18 @@ fn loads_at(rate: u64) -> impl Iterator<Item = Load> {
 
 impl Load {
     fn client(self) -> &'static str {
-        if self.is_plain { "plain gRPC" } else { "ours" }
+        if self.is_plain { "plain" } else { "ours" }
+    }
+
+    fn calls(self) -> String {
+        match self.rate {
+            0 => format!("lone {}", self.mix.0),
+            rate => format!("{rate} {}", self.mix.0),
+        }
     }
 
     fn cell(self) -> String {
-        let rate = if self.rate == 0 { "lone".to_owned() } else { format!("{}/s", self.rate) };
-        format!("{}, {rate}, {}", self.mix.0, self.client())
+        format!("{}, {}", self.calls(), self.client())
     }
 
     fn is_reached(self, row: &Row) -> bool {
@@ -101,14 +103,10 @@ impl Load {
 impl Target {
     async fn start(opts: &ClusterOptions) -> Result<Target, Failure> {
         let cluster = Cluster::start(opts).await?;
-        let clients = connect(&cluster.addresses(), 1)?;
-        let checker = Arc::new(AnswerChecker::new(KEYS));
-        let mut system = System::from_clients(&clients, "default", checker);
-        let workload = rounds::workload(Mix::reads(0))?;
-        load::fill(&system, &workload).await?;
-        load::read_all(&system, &workload).await?;
+        let client = connect_as(&cluster.addresses(), None)?;
+        let mut system = rounds::preloaded(&client).await?;
         system.bindings.clear();
-        join_all(clients.into_iter().map(Client::close)).await;
+        client.close().await;
         Ok(Target { cluster, system })
     }
 
@@ -121,7 +119,7 @@ impl Target {
         let clients = if load.is_plain { Vec::new() } else { connect(&nodes, count)? };
         let mut system = match load.is_plain {
             true => System::from_unary(&nodes, count, checker)?,
-            false => System::from_clients(&clients, "default", checker),
+            false => System::from_clients(&clients, KEYSPACE, checker),
         };
         system.callers = self.system.callers.clone();
         let workload = rounds::workload(Mix::reads(load.mix.1))?;
@@ -157,67 +155,33 @@ impl Target {
     }
 }
 
-fn page(results: &Results, rounds: usize) -> String {
-    let (command, cpu, machine) = (report::page_command(), report::cpu_model(), report::machine());
-    let mut text = format!(
-        "# Performance at everyday loads\n\n`{command}` on {cpu}, {machine}.\n\n\
-         Three nodes and all clients share this machine's cores and its disk, without a network or \
-         TLS. The servers' figures are sums over the three nodes. They include the {:.3} cores \
-         that the cluster uses while it is idle.\n",
-        results.rate("idle").unwrap_or_default()
-    );
-    for rate in RATES {
-        let title = match rate {
-            0 => "One call at a time".to_owned(),
-            _ => format!("{rate} calls a second"),
-        };
-        let _ = writeln!(
-            text,
-            "\n## {title}\n\n| calls | client | answered a second | p50 | p99 | servers' cores | \
-             clients' cores | servers' µs per call | failed |\n|---|---|{}",
-            "--:|".repeat(7)
-        );
-        text.extend(loads_at(rate).map(|load| table_row(results, load)));
-    }
-    let _ = writeln!(
-        text,
-        "{}\n## Method\n\n\
-         - The nodes have default settings, except a memory budget of 2 GiB. Calls choose among \
-         {KEYS} keys with values of 256 bytes, which fit in memory. Gets are linearizable, puts \
-         are synced, and answers are checked.\n\
-         - A fixed rate comes from {CLIENTS} separate clients in one process, with \
-         {CALLERS_PER_CLIENT} callers each. *Ours* is the Rust client. A *plain gRPC* client sends \
-         unary calls to one of the nodes. The clients' cores include the load generator.\n\
-         - Calls are due at even intervals, and latency counts from the due time.\n\
-         - A rate is *not reached* unless {:.0} % of it is answered in most rounds. Its latencies \
-         are then left out, because they would only measure a growing queue. A new cluster follows \
-         each such turn.\n\
-         - The loads take turns of {WINDOW:?}, after a warm-up of {WARMUP:?}. That is too short to \
-         show the compactions of sustained writes.\n\
-         - Figures are medians of {rounds} rounds. Failures are totals, and include the warm-ups.",
-        results.failures_text(),
-        REACHED_MIN * 100.0
-    );
-    text
+fn table(results: &Results, loads: &[Load]) -> String {
+    let heading =
+        ["calls", "client", "answered", "p50", "p99", "servers' cores", "clients' cores", "µs"];
+    let rows: Vec<Vec<String>> = loads.iter().map(|load| table_row(results, *load)).collect();
+    let (table, idle) = (page::table(&heading, 2, &rows), results.rate("idle").unwrap_or_default());
+    format!("{table}\nThe idle servers use {idle:.3} cores.\n{}", results.failures_text())
 }
 
-fn table_row(results: &Results, load: Load) -> String {
+fn table_row(results: &Results, load: Load) -> Vec<String> {
     let cell = load.cell();
-    let (rate, rounds) = (results.rate(&cell).unwrap_or_default(), results.of(&cell).len());
+    let (rate, rounds) = (results.shown(&cell), results.of(&cell).len());
     let missed = results.of(&cell).iter().filter(|row| !load.is_reached(row)).count();
-    let [p50, p99] = [Quantile::P50, Quantile::P99]
-        .map(|quantile| report::duration(results.latency(&cell, quantile).unwrap_or_default()));
-    let outcome = if missed == 0 {
-        format!("{rate:.0} | {p50} | {p99}")
+    let [p50, p99] = [Quantile::P50, Quantile::P99].map(|it| results.shown_latency(&cell, it));
+    let outcome = if load.rate == 0 {
+        // `report` publishes the speed of lone calls, beside that of etcd.
+        [NONE; 3].map(str::to_owned)
+    } else if missed == 0 {
+        [rate, p50, p99]
     } else if missed * 2 < rounds {
-        format!("{rate:.0} (not reached in {missed} of {rounds} rounds) | {p50} | {p99}")
+        [format!("{rate} (not reached in {missed} of {rounds} rounds)"), p50, p99]
     } else {
-        format!("not reached: {rate:.0} a second | – | –")
+        [format!("{rate} (not reached)"), NONE.to_owned(), NONE.to_owned()]
     };
-    let [servers, clients, micros] = ["servers", "clients", "µs"]
-        .map(|name| results.rate(&format!("{cell}/{name}")).map_or("–".to_owned(), report::rate));
-    let (mix, client, failed) = (load.mix.0, load.client(), results.failed(&cell));
-    format!("| {mix} | {client} | {outcome} | {servers} | {clients} | {micros} | {failed} |\n")
+    let mut row = vec![load.calls(), load.client().to_owned()];
+    row.extend(outcome);
+    row.extend(["servers", "clients", "µs"].map(|name| results.shown(&format!("{cell}/{name}"))));
+    row
 }
 
 #[cfg(test)]
@@ -230,14 +194,14 @@ mod tests {
         for (rates, shown) in [
             ([999.0, 998.0, 990.0], "998 | 2.00 s"),
             ([999.0, 998.0, 600.0], "998 (not reached in 1 of 3 rounds) | 2.00 s"),
-            ([999.0, 700.0, 600.0], "not reached: 700 a second | – | – |"),
+            ([999.0, 700.0, 600.0], "700 (not reached) | – | – |"),
         ] {
             let (mut results, latencies) = (Results::default(), [Duration::from_secs(2); 4]);
             for rate in rates {
                 results.record(&load.cell(), Row { latencies, ..Row::figure("gets", rate) });
             }
-            let text = page(&results, 3);
-            assert!(text.contains(&format!("| gets | plain gRPC | {shown}")), "{text}");
+            let text = table_row(&results, load).join(" | ");
+            assert!(text.contains(&format!("1000 gets | plain | {shown}")), "{text}");
         }
     }
 }

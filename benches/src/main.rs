@@ -1,6 +1,5 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `standby`, `clients` or
-//! `watch` missed an aim.
+//! no figures, or a response was wrong.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -13,11 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use coracle_benches::aims::{self, Aim};
 use coracle_benches::answer_check::AnswerChecker;
 use coracle_benches::backup::standby::{self, StandbyOptions};
 use coracle_benches::backup::{self, BackupOptions};
-use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
 use coracle_benches::clients;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
@@ -26,9 +23,7 @@ use coracle_benches::large::{self, LargeOptions};
 use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::loads;
-use coracle_benches::micro::{self, MicroResult};
 use coracle_benches::overload::{self, Overload};
-use coracle_benches::page;
 use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
 use coracle_benches::report::{self, Row};
@@ -36,13 +31,9 @@ use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
 use coracle_benches::scale::{self, IdleOptions, ScaleOptions};
-use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
-use coracle_benches::suite::{Suite, Timing};
-use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
-use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
-use coracle_benches::transactions::{self, TransactionsOptions};
-use coracle_benches::versus::{self, VersusOptions};
+use coracle_benches::testbed::{TestbedOptions, scan};
+use coracle_benches::versus::{self, GreedyOptions, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
@@ -89,59 +80,34 @@ enum Command {
     Limit(Limit),
     /// Starts local clusters and shows the CPU time of puts, and their latency by stage
     Stages(StagesArgs),
-    /// Compares with etcd, Valkey, RocksDB and a gRPC echo, and writes docs/performance.md
+    /// Compares with etcd, Valkey, RocksDB and a gRPC echo, also under overload
     Report(ReportOptions),
     /// Measures latency and cores at 1,000 and 10,000 calls a second from many small clients
     Loads(RoundsOptions),
-    /// Measures a large shard, and data ten times the memory budget; fails if an aim is missed
+    /// Measures a large shard, and data ten times the memory budget
     Large(LargeOptions),
-    /// Compares server programs in turn: rate, CPU time and latency of puts or gets
+    /// Compares server programs in turn, or the variants of a preset: rate, CPU time and latency
     Versus(VersusOptions),
     /// Starts a local cluster, offers twice its peak load from 100 clients, and shows the goodput
     Overload(OverloadArgs),
-    /// Measures the CPU time that access control and TLS cost; fails if the aim is missed
-    Security(SecurityOptions),
-    /// Measures a quiet principal beside a greedy one; fails if a rate limit does not protect it
-    Tenants(TenantsOptions),
-    /// Measures latency during a backup, and the speed and memory of backups and restores
+    /// Measures the speed and memory of backups and restores
     Backup(BackupOptions),
-    /// Measures what a continuous backup costs, whether a standby keeps up, and restore times
+    /// Measures whether a standby keeps up with its primary
     Standby(StandbyOptions),
     /// Compares the Python, Node.js and Go clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
-    /// Compares watches with etcd's, and measures what they and the change log cost
+    /// Compares watches with etcd's, and measures what idle ones cost
     Watch(WatchOptions),
-    /// Compares batches with puts, and transfers with etcd's; fails if an aim is missed
-    Transactions(TransactionsOptions),
     /// Measures 10,000 idle clients, and the rates of 3, 6 and 9 nodes; requires root
     Scale(ScaleOptions),
     /// Holds idle clients for `scale`
     #[command(hide = true)]
     Idle(IdleOptions),
-    /// Runs the greedy principal's load for `tenants`
+    /// Runs the greedy principal's load for the preset `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
-    /// Repeats the baseline's measurements and shows the changes
-    Compare(Compare),
-    /// Runs the microbenchmarks
-    Micro {
-        /// Directory on the disk under test
-        #[arg(long, default_value = ".", value_name = "D")]
-        dir: PathBuf,
-    },
     /// Prints the versions of etcd and Valkey, which the first call downloads
     Peers,
-    /// Runs one microbenchmark for instruction counting and prints the number of operations
-    #[command(hide = true)]
-    Part {
-        /// Name of the microbenchmark
-        part: String,
-        /// Minimum number of operations
-        operations: u64,
-        /// Directory on the disk under test
-        #[arg(long, default_value = ".", value_name = "D")]
-        dir: PathBuf,
-    },
     /// Runs the echo server that `report` uses to measure gRPC overhead
     #[command(hide = true)]
     Echo {
@@ -303,25 +269,6 @@ struct OverloadArgs {
     program: Option<PathBuf>,
 }
 
-#[derive(Debug, Args)]
-struct Compare {
-    /// Baseline file
-    #[arg(long, default_value = "benches/baselines/quick.json", value_name = "FILE")]
-    baseline: PathBuf,
-    /// Save the results as the new baseline
-    #[arg(long)]
-    save: bool,
-    /// Run only the microbenchmarks; takes half a minute
-    #[arg(long)]
-    micro: bool,
-    /// Directory on the disk under test
-    #[arg(long, default_value = ".", value_name = "D")]
-    dir: PathBuf,
-    /// Server binary [default: `coracle` next to this binary]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
-}
-
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -341,22 +288,13 @@ fn main() -> ExitCode {
         Command::Large(opts) => runtime.block_on(large::run(opts, &progress)),
         Command::Versus(opts) => runtime.block_on(versus::run(opts, &progress)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
-        Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
-        Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
         Command::Standby(opts) => runtime.block_on(standby::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
-        Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
         Command::Scale(opts) => runtime.block_on(scale::run(opts, &progress)),
         Command::Idle(opts) => runtime.block_on(opts.run()),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
-        Command::Compare(opts) => runtime.block_on(run_compare(opts)),
-        Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),
-        Command::Part { part, operations, dir } => {
-            let done = runtime.block_on(async { micro::run_one(&dir, &part, operations) });
-            done.map(|done| println!("{done}"))
-        }
         Command::Peers => {
             println!("etcd:   {}\nValkey: {}", Etcd::version(), Redis::version());
             Ok(())
@@ -484,10 +422,9 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
         cluster: ClusterOptions {
             program: program(args.program)?,
             nodes: args.nodes,
-            shards: 0,
             dir: args.dir,
             settings: args.set,
-            credentials: None,
+            ..ClusterOptions::default()
         },
         steps: stages::steps(&args.shards, &args.clients),
         connections: args.connections.get(),
@@ -499,17 +436,6 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
     json.map_or(Ok(()), |path| report::write_json(path, &found.json()))
 }
 
-async fn measure(
-    opts: &TestbedOptions,
-    pace: Timing,
-    results: &mut Results,
-) -> Result<(), Failure> {
-    let testbed = Testbed::start(opts, &progress).await?;
-    Suite { testbed: &testbed, timing: pace, results, progress: &progress }.run().await?;
-    let overload = Overload { rounds: pace.rounds, window: pace.overload };
-    overload.run_on(&testbed, results, &progress).await
-}
-
 async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, args.keys, 256, 1)?;
     let opts = TestbedOptions { program: program(args.program)?, dir: args.dir, workload };
@@ -518,45 +444,6 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let mut results = Results::default();
     overload.run(&opts, &mut results, &progress).await?;
     println!("{}", overload::text(&results).unwrap_or_default());
-    print!("{}", page::aims_table(&aims::of_overload(&results)));
-    results.check_responses()
-}
-
-async fn run_micro(dir: &Path) -> Result<Vec<MicroResult>, Failure> {
-    let parts = micro::run(dir).await?;
-    let rows: Vec<Vec<String>> = parts.iter().map(MicroResult::cells).collect();
-    eprint!("{}", report::table(&MicroResult::HEADING, &rows));
-    Ok(parts)
-}
-
-async fn run_compare(args: Compare) -> Result<(), Failure> {
-    let mut results = Results::default();
-    if !args.micro {
-        let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 100_000, 256, 1)?;
-        let program = program(args.program)?;
-        let opts = TestbedOptions { program, dir: args.dir.clone(), workload };
-        measure(&opts, Timing::QUICK, &mut results).await?;
-    }
-    let parts = run_micro(&args.dir).await?;
-    let nanos = parts.iter().map(|part| (part.name.clone(), part.nanos)).collect();
-    let counted = |part: &MicroResult| Some((part.name.clone(), part.instructions?));
-    let instructions = parts.iter().filter_map(counted).collect();
-    let ratio = |aim: Aim| {
-        // Invert figures for which lower is better.
-        let reached = aim.reached.filter(|reached| *reached > 0.0)?;
-        Some((aim.work, if aim.at_least { reached } else { 1.0 / reached }))
-    };
-    let ratios = aims::all(&results).into_iter().filter_map(ratio).collect();
-    let now = Baseline { machine: report::cpu_model(), ratios, nanos, instructions };
-    if args.save {
-        now.write(&args.baseline)?;
-    } else {
-        let (text, worse) = now.since(&Baseline::read(&args.baseline)?);
-        print!("{text}");
-        if worse > 0 {
-            progress(&format!("{worse} figures regressed beyond noise"));
-        }
-    }
     results.check_responses()
 }
 
@@ -569,7 +456,11 @@ mod tests {
         <Cli as clap::CommandFactory>::command().debug_assert();
         let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(parses("bench versus a b --shards 64 --callers 1 --rate 9 --unary --set k=v"));
-        assert!(parses("bench versus a b --gets"));
+        assert!(parses("bench versus a b --load gets,transfers --shards 3,16 --etcd --rounds 3"));
+        assert!(parses("bench versus --preset transfers,change-log --docs docs --program a"));
+        assert!(!parses("bench versus a --preset cpu") && !parses("bench versus a --docs docs"));
+        assert!(!parses("bench versus --preset cpu --shards 3"));
+        assert!(parses("bench report --only overload --docs docs"));
         assert!(!parses("bench versus") && !parses("bench versus a --seconds 0"));
     }
 }

@@ -1,24 +1,19 @@
-//! Scrapes a node's `/metrics`, sums and subtracts series, and reads the CPU time of a process.
+//! Scrapes a node's `/metrics`, sums and subtracts series, and reads what a process has used.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_server_base::net::http_get;
+use coracle_jepsen_live::cluster::process::http_get;
 
 use crate::failure::Failure;
-
-/// Scrape timeout; a slower node is unhealthy.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Unit of CPU time in `/proc`, independent of the architecture and the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Places of the user and system ticks in `/proc/PID/stat`, counted after the process name.
+/// Place of the user and system ticks in `/proc/PID/stat`, counted after the process name.
 const OWN_TICKS: usize = 11;
-const CHILDREN_TICKS: usize = 13;
 
 /// Scraped values, keyed by series: `name{label="value"}`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -26,14 +21,9 @@ pub struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
     /// Scrapes a node.
-    pub async fn read(http: SocketAddr) -> Result<Scrape, Failure> {
-        let page = tokio::time::timeout(TIMEOUT, http_get(http, "/metrics")).await;
-        let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
-        let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
-        match page.status().as_u16() {
-            200 => Ok(Scrape::parse(page.body())),
-            _ => Err(Failure::new(format!("{http} does not serve metrics"))),
-        }
+    pub async fn read(http: &str) -> Result<Scrape, Failure> {
+        let page = http_get(http, "/metrics").await.map_err(Failure::of("read the metrics"))?;
+        Ok(Scrape::parse(&page))
     }
 
     fn parse(text: &str) -> Scrape {
@@ -73,13 +63,34 @@ impl Scrape {
 pub fn cpu_time(process: Option<u32>) -> Duration {
     let pid = process.map_or("self".to_owned(), |id| id.to_string());
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    Duration::from_secs_f64(ticks(&stat, OWN_TICKS) / TICKS_PER_SECOND)
+    Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
 }
 
-/// Returns the CPU time of the child processes that have ended and were waited for.
-pub fn children_cpu_time() -> Duration {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    Duration::from_secs_f64(ticks(&stat, CHILDREN_TICKS) / TICKS_PER_SECOND)
+/// Returns a process's resident memory, excluding file mappings.
+pub fn memory_bytes(pid: u32) -> u64 {
+    counter(pid, "status", "RssAnon:") << 10
+}
+
+/// Returns the bytes written to disk so far, including those still in the page cache.
+pub fn written_bytes(pid: u32) -> u64 {
+    counter(pid, "io", "write_bytes:")
+}
+
+/// Returns the bytes written so far to anything, also to sockets and to files in memory.
+pub fn output_bytes(pid: u32) -> u64 {
+    counter(pid, "io", "wchar:")
+}
+
+/// Returns the bytes read from disk so far, without those that the page cache had.
+pub fn disk_read_bytes(pid: u32) -> u64 {
+    counter(pid, "io", "read_bytes:")
+}
+
+/// Returns the number that follows `label` in a process's file in `/proc`, or 0 if it has exited.
+fn counter(pid: u32, file: &str, label: &str) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 /// The CPU time of each thread of some processes. It counts nanoseconds, where [`cpu_time`] counts
@@ -117,9 +128,9 @@ impl ThreadTimes {
 }
 
 /// Sums user and system ticks. The process name before them may contain spaces and parentheses.
-fn ticks(stat: &str, first: usize) -> f64 {
+fn ticks(stat: &str) -> f64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let fields = after_name.split_whitespace().skip(first).take(2);
+    let fields = after_name.split_whitespace().skip(OWN_TICKS).take(2);
     fields.filter_map(|field| field.parse::<f64>().ok()).sum()
 }
 
@@ -158,9 +169,8 @@ mod tests {
     #[test]
     fn cpu_time_is_parsed_after_any_process_name() {
         let stat = "7 (a ) b (c) S 1 2 3 4 5 6 7 8 9 10 250 50 1 1";
-        assert_eq!(ticks(stat, OWN_TICKS), 300.0);
-        assert_eq!(ticks(stat, CHILDREN_TICKS), 2.0);
-        assert_eq!(ticks("", OWN_TICKS), 0.0);
+        assert_eq!(ticks(stat), 300.0);
+        assert_eq!(ticks(""), 0.0);
         let before = cpu_time(None);
         let mut number = 1_u64;
         while cpu_time(None) == before {

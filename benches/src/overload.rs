@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_jepsen_live::cluster::quota::Quota;
 use tokio::time::{Instant, sleep_until};
 
 use crate::answer_check::AnswerChecker;
@@ -11,14 +12,13 @@ use crate::binding::{Binding, System};
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, read_all};
-use crate::process::Quota;
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::testbed::{SHARDS, Testbed, TestbedOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The start of the cells of Coracle's own clients.
-pub const OWN: &str = "overload";
+const OWN: &str = "overload";
 /// The same for plain gRPC callers of Coracle.
 const PLAIN: &str = "unary overload";
 /// The same for callers of etcd.
@@ -31,9 +31,12 @@ const CORES: f64 = 0.5;
 /// Clients, which share no connection and no limit. One alone would keep the excess to itself.
 const CLIENTS: usize = 100;
 
-/// Callers for measuring the peak: enough to fill Raft entries, and so few that at 500 operations a
-/// second each waits only a fifth of [`TIMEOUT`].
-const CALLERS: usize = 500;
+/// Callers with which the search for the peak begins: so few that at 500 operations a second each
+/// waits only a fifth of [`TIMEOUT`].
+const CALLERS_MIN: usize = 500;
+
+/// The gain for which the search doubles the callers again. A smaller one is noise.
+const GAIN_MIN: f64 = 1.1;
 
 /// The offered load, in multiples of the peak.
 const EXCESS: f64 = 2.0;
@@ -131,7 +134,7 @@ impl Overload {
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
         let Subject { cells, system, pids, cluster } = subject;
-        let _quota = match Quota::limit(&pids, CORES) {
+        let _quota = match Quota::together(&pids, CORES) {
             Ok(quota) => quota,
             Err(failure) => {
                 progress(&format!("skipping {cells}: {failure}"));
@@ -140,15 +143,14 @@ impl Overload {
         };
         let workload = workload.with_mix(Mix::reads(50), Distribution::Uniform);
         let (window, warmup) = (self.window, self.window / 10);
-        let at_peak = LoadOptions { callers: CALLERS, rate: 0, warmup, window, batch: 1 };
+        let mut at_peak = LoadOptions { callers: CALLERS_MIN, rate: 0, warmup, window, batch: 1 };
         let measure = async |phase: &str, load: LoadOptions| {
             let (cell, tallies) =
                 (format!("{cells}/{phase}"), load::run(&system, &workload, load).await?);
             let mut row = Row::new(&cell, &tallies.all(), window);
             row.per_second = tallies.answered as f64 / window.as_secs_f64();
-            let (rate, latency) = (row.per_second, report::duration(row.latencies[0]));
-            progress(&format!("{cell}: {rate:.0}/s, p50 {latency}"));
             let memory = cluster.map(|cluster| cluster.memory_bytes() as f64 / f64::from(1 << 20));
+            progress(&describe(&row, load.callers, memory));
             Ok::<(Row, Option<f64>), Failure>((row, memory))
         };
         let mut record = |phase: &str, (row, memory): (Row, Option<f64>)| {
@@ -158,14 +160,26 @@ impl Overload {
             }
         };
         // A new cluster is unrepresentatively fast until its first compactions.
-        let mut warmup_before = window * 2;
+        let first = measure("search", LoadOptions { warmup: window * 2, ..at_peak }).await?;
+        let mut best = first.0.per_second;
+        record("search", first);
+        // More callers fill more of each message, and so raise the rate.
+        loop {
+            let more = LoadOptions { callers: at_peak.callers * 2, ..at_peak };
+            let found = measure("search", more).await?;
+            let (rate, has_failed) = (found.0.per_second, !found.0.errors.is_empty());
+            record("search", found);
+            if has_failed || rate <= best * GAIN_MIN {
+                break;
+            }
+            (best, at_peak) = (rate, more);
+        }
         for _ in 0..self.rounds {
             // Not the previous round's `after`: a cluster that stays slow would lower its own bar.
-            let peak = measure("before", LoadOptions { warmup: warmup_before, ..at_peak }).await?;
-            warmup_before = warmup;
+            let peak = measure("before", at_peak).await?;
             let rate = ((peak.0.per_second * EXCESS) as u64).max(1);
             record("before", peak);
-            let callers = CALLERS.max((rate * TIMEOUT.as_secs()) as usize);
+            let callers = at_peak.callers.max((rate * TIMEOUT.as_secs()) as usize);
             // After this warm-up, the queueing delay has reached its maximum.
             let excess = LoadOptions { callers, rate, warmup: TIMEOUT, ..at_peak };
             let ends_at = Instant::now() + TIMEOUT + window;
@@ -177,6 +191,21 @@ impl Overload {
     }
 }
 
+/// Fails unless this process may limit the servers.
+pub fn check_permission() -> Result<(), Failure> {
+    Quota::together(&[], CORES).map(drop).map_err(Failure::of("limit the servers' CPU time"))
+}
+
+/// Returns the line of progress of a phase. `memory` is that of all nodes, in MiB.
+fn describe(row: &Row, callers: usize, memory: Option<f64>) -> String {
+    let (cell, rate, latency) = (&row.name, row.per_second, report::duration(row.latencies[0]));
+    let memory = memory.map_or(String::new(), |mib| format!(", {mib:.0} MiB"));
+    format!(
+        "{cell}: {callers} callers, {rate:.0}/s, p50 {latency}{memory}, errors {:?}",
+        row.errors
+    )
+}
+
 /// Returns other callers of a system, all with the same timeout.
 fn with_timeouts(system: &System, bindings: impl IntoIterator<Item = Binding>) -> System {
     let bindings = bindings.into_iter().map(|binding| binding.with_timeout(TIMEOUT)).collect();
@@ -185,7 +214,7 @@ fn with_timeouts(system: &System, bindings: impl IntoIterator<Item = Binding>) -
 
 /// Returns the goodput of a phase as a share of the peak. A peak with failed calls is an overload
 /// itself, which any goodput would match, so it gives none.
-pub fn share(results: &Results, cells: &str, phase: &str) -> Option<f64> {
+fn share(results: &Results, cells: &str, phase: &str) -> Option<f64> {
     let before = format!("{cells}/before");
     results.ratio(&format!("{cells}/{phase}"), &before).filter(|_| results.failed(&before) == 0)
 }
@@ -205,9 +234,10 @@ pub fn text(results: &Results) -> Option<String> {
     (!rows.is_empty()).then(|| {
         format!(
             "The servers are held to {CORES} cores. {CLIENTS} separate clients send as many gets \
-             as puts, with a timeout of {TIMEOUT:?}. They find their peak with {CALLERS} callers, \
-             and then offer {EXCESS} times as much. Goodput counts the calls that succeed, as a \
-             share of that peak. Plain gRPC and etcd have one round, without retries.\n\n\
+             as puts, with a timeout of {TIMEOUT:?}. They find their peak by doubling \
+             {CALLERS_MIN} callers while that pays, and then offer {EXCESS} times as much. \
+             Goodput counts the calls that succeed, as a share of that peak. Plain gRPC and etcd \
+             have one round, without retries.\n\n\
              | callers | peak per second | goodput in overload | goodput {PAUSE:?} after it |\n\
              |---|--:|--:|--:|\n{rows}"
         )

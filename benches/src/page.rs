@@ -1,548 +1,106 @@
-//! Generates `docs/performance.md`, its charts and `benches/aims.md` from the results.
+//! Renders tables as Markdown, and puts them into the hand-written `docs/performance.md`.
+//!
+//! The page marks the place of the table `loads` with the lines `<!--loads-->` and `<!--/loads-->`.
+//! A run replaces what stands between them, and nothing else.
 
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use crate::aims::{self, Aim};
-use crate::chart::{BarChart, LineChart};
-use crate::client_cost::{self, CLIENT, IMPORT};
+use clap::Args;
+
 use crate::failure::Failure;
-use crate::grow::{self, Axis};
-use crate::overload;
-use crate::peer::etcd::Etcd;
-use crate::peer::redis::Redis;
-use crate::put_cost::{self, BASELINE, OURS};
 use crate::report;
-use crate::results::{Quantile, Results};
-use crate::rounds::KEYS;
-use crate::section;
-use crate::stages::{ClusterStats, STAGES};
-use crate::suite::{CALLERS, Timing};
-use crate::testbed::SHARDS;
-use crate::versus;
-use crate::workload::{OpKind, Workload};
 
-/// Summary of the method.
-const METHOD: &str = "\
-    Each caller has one operation in flight, and responses are checked. Loads are closed loops, \
-    except `half` and the overload, where latency counts from an operation's due time. \
-    `echo` is gRPC alone and `rocksdb` is RocksDB alone. Scans run first, after every key was \
-    overwritten once. `benches/README.md` has the full method.";
+/// The page's file name.
+const PAGE: &str = "performance.md";
 
-/// Explains the names of the loads.
-const LOADS: &str = "\
-    These are the medians of the rounds. `get` and `put` have 256 callers: Coracle's client \
-    pipelines their operations, and etcd gets concurrent calls on 64 connections. `batch`, `unary` \
-    and `one` are the bulk, plain and lone loads above. `half` runs at half of etcd's peak. Scans \
-    are in MB per second.";
+/// What a cell shows in place of a figure that was not measured.
+pub const NONE: &str = "–";
 
-/// The rows of the first table and chart: label and load.
-const HEADLINE: [(&str, &str); 6] = [
-    ("bulk gets", "batch get"),
-    ("bulk puts", "batch put"),
-    ("plain gets", "unary get"),
-    ("plain puts", "unary put"),
-    ("lone gets", "one get"),
-    ("lone puts", "one put"),
-];
-
-/// The systems of the first table: name and end of their cells.
-const SYSTEMS: [(&str, &str); 3] = [("Coracle", "coracle"), ("etcd", "etcd"), ("Valkey", "valkey")];
-
-/// Explains the rows of the first table.
-const LEGEND: &str = "\
-    - **Bulk** keeps 1,024 operations in flight, in each system's fast way: Coracle's client \
-    pipelines them, etcd gets transactions of 128, and Valkey `MGET` or `MSET` of 128.\n\
-    - **Plain** has 256 callers that send one request per operation, without pipelines or batches.\n\
-    - **Lone** has one caller that waits for each answer.\n\n\
-    Coracle and etcd keep three copies and read linearizably. Valkey keeps one copy, in memory. All \
-    three sync every write.";
-
-/// Loads that run on Coracle and on etcd.
-const COMPARED: &str = "get,put,unary get,unary put,batch get,batch put,one get,one put,half get,\
-    half put,ycsb a,ycsb b,ycsb c,ycsb d,ycsb e,ycsb f";
-
-/// Cells whose rate no other table shows.
-const OTHERS: [&str; 9] = [
-    "scan/coracle",
-    "scan/rocksdb",
-    "put/echo",
-    "unary get/echo",
-    "unary put/echo",
-    "disk",
-    "rocksdb singly",
-    "rocksdb 64 threads",
-    "rocksdb batches of 256",
-];
-
-/// Input of the performance page.
-pub struct ReportPage<'a> {
-    /// Measured results.
-    pub results: &'a Results,
-    /// The preloaded data set.
-    pub workload: &'a Workload,
-    /// Durations and rounds.
-    pub timing: Timing,
-    /// Duration of the whole run.
-    pub took: Duration,
+/// The option of every benchmark that has a table on the page.
+#[derive(Clone, Debug, Default, Args)]
+pub struct PageOptions {
+    /// Also fill the run's tables in performance.md in this directory
+    #[arg(long, value_name = "D")]
+    docs: Option<PathBuf>,
 }
 
-impl ReportPage<'_> {
-    /// Writes the page and its charts into `docs`, and the aims where `aims_path` leads. Links to
-    /// the pages of other benchmarks.
-    pub fn write(&self, docs: &Path) -> Result<(), Failure> {
-        let charts = docs.join("performance");
-        let failed = || Failure::of(format!("write into {}", docs.display()));
-        fs::create_dir_all(&charts).map_err(failed())?;
-        for (name, svg) in self.charts() {
-            fs::write(charts.join(format!("{name}.svg")), svg).map_err(failed())?;
-        }
-        let (aims, links) = (section::aims_path(docs), section::links(docs).map_err(failed())?);
-        let (manual, compared) = section::split(&self.text());
-        let text = format!("{manual}\n## Other measurements\n\n{links}");
-        let earlier = fs::read_to_string(docs.join(aims)).unwrap_or_default();
-        for (name, text) in [("performance.md", text), (aims, self.aims(&compared, &earlier))] {
-            // A failed write must not truncate a page, which holds the results of earlier parts.
-            let new = docs.join(format!("{name}.new"));
-            let written = fs::write(&new, text).and_then(|()| fs::rename(new, docs.join(name)));
-            written.map_err(Failure::of(format!("write {}", docs.join(name).display())))?;
-        }
-        Ok(())
-    }
-
-    /// Renders the page as Markdown.
-    pub fn text(&self) -> String {
-        let mut text = String::from(
-            "# Performance\n\nGenerated by `./x bench report`; do not edit. All systems \
-             share [one machine](#method) and are measured in turn in one run, so rely on the \
-             ratios, not the absolute figures.\n\n",
-        );
-        self.headline(&mut text);
-        let _ = writeln!(text, "\n![The table as a chart](performance/systems.svg)\n\n{LEGEND}");
-        text.push_str("\n## Method\n\n");
-        self.machine(&mut text);
-        let _ = writeln!(text, "{METHOD}\n\n## Throughput and latency\n\n{LOADS}\n");
-        self.cells(&mut text);
-        text.push_str("\n![YCSB, by system](performance/ycsb.svg)\n");
-        if let Some(overload) = overload::text(self.results) {
-            let _ = write!(text, "\n## Overload\n\n{overload}");
-        }
-        if !self.axes().is_empty() {
-            self.growth(&mut text);
-        }
-        self.costs(&mut text);
-        text.push_str("\n## Latency breakdown\n\n");
-        self.stages(&mut text);
-        self.programs(&mut text);
-        text
-    }
-
-    fn headline(&self, text: &mut String) {
-        text.push_str("| operations per second | Coracle | etcd | Valkey |\n|---|--:|--:|--:|\n");
-        for (label, load) in HEADLINE {
-            let rates = SYSTEMS.map(|(_, system)| shown(self.results, &format!("{load}/{system}")));
-            let _ = writeln!(text, "| {label} | {} |", rates.join(" | "));
-        }
-    }
-
-    fn programs(&self, text: &mut String) {
-        let rows = [
-            ("Rust client and load generator, µs per get", CLIENT),
-            ("`coracle import`, records per second", IMPORT),
-        ];
-        let _ = writeln!(
-            text,
-            "\n## Client and import\n\n{}\nThe gets are the median of {} turns of {} s. The import \
-             runs once, with {} records of {} bytes, into an empty cluster.",
-            programs_table(self.results, &rows),
-            client_cost::GET_ROUNDS,
-            client_cost::GET_SECONDS,
-            self.timing.import_records,
-            client_cost::IMPORT_VALUE_BYTES,
-        );
-    }
-
-    /// Renders the page of the aims as Markdown, with the tables in which a baseline is
-    /// `compared`. Keeps the parts that other benchmarks wrote `earlier`.
-    fn aims(&self, compared: &str, earlier: &str) -> String {
-        let none = Results::default();
-        let others = match earlier.find("\n## ") {
-            Some(at) => earlier[at..].to_owned(),
-            None => format!(
-                "\n## {}\n\n{}\n## {}\n\n{}",
-                aims::GROWING_SHARD,
-                aims_table(&aims::of_large_shard(&none)),
-                aims::BEYOND_MEMORY,
-                aims_table(&aims::of_overwrites(&none))
-            ),
+impl PageOptions {
+    /// Prints a table with its command, release and machine. With `--docs`, also puts it on the
+    /// page, if that has a place for it.
+    pub fn publish(&self, name: &str, table: &str) -> Result<(), Failure> {
+        let text = format!("{}\n\n{}", report::origin(), table.trim_end());
+        println!("\n{name}: {text}");
+        let Some(docs) = &self.docs else { return Ok(()) };
+        let path = docs.join(PAGE);
+        let page = fs::read_to_string(&path);
+        let page = page.map_err(Failure::of(format!("read {}", path.display())))?;
+        let Some(page) = fill(&page, name, &text) else {
+            eprintln!("{} has no place for the table {name}, so it stays as it is", path.display());
+            return Ok(());
         };
-        format!(
-            "# Performance aims\n\nGenerated by `{}`; do not edit. `docs/performance.md` has the \
-             machine, the method and the other figures of this run. The import had {} records. \
-             A ratio is the median of the rounds' ratios, so it can differ from the quotient of \
-             the two medians beside it.\n\n{}{compared}{others}",
-            report::aims_command(),
-            self.timing.import_records,
-            aims_table(&aims::all(self.results))
-        )
+        // A failed write must not truncate the page.
+        let new = path.with_extension("new");
+        let written = fs::write(&new, page).and_then(|()| fs::rename(&new, &path));
+        written.map_err(Failure::of(format!("write {}", path.display())))
     }
+}
 
-    fn costs(&self, text: &mut String) {
-        let _ = writeln!(
-            text,
-            "\n## CPU time\n\nTime of all three servers per put and per Raft entry. Medians of {} \
-             rounds; each turn of {:?} has a new, empty cluster. *Half load* is an open loop at \
-             the rate shown.\n",
-            self.timing.cost_rounds,
-            put_cost::TURN,
-        );
-        self.turns(text, OpKind::Put, &put_cost::LOADS);
-        if self.results.rate(&format!("{}/{OURS}", put_cost::GETS)).is_some() {
-            let rounds = put_cost::get_rounds(self.timing);
-            let _ = writeln!(text, "\nGets read {KEYS} keys from memory, in {rounds} rounds.\n");
-            self.turns(text, OpKind::Get, &[put_cost::GETS]);
-        }
-    }
-
-    /// Renders the table of loads on which the programs took turns.
-    fn turns(&self, text: &mut String, kind: OpKind, loads: &[&str]) {
-        let heading = versus::heading(kind);
-        let rule = "---|".repeat(2 + heading.len());
-        let _ = writeln!(text, "| load | program | {} |\n|{rule}", heading.join(" | "));
-        for load in loads {
-            for program in [OURS, BASELINE] {
-                let cell = format!("{load}/{program}");
-                if let Some(cells) = versus::medians(self.results, &cell, kind) {
-                    let _ = writeln!(text, "| {load} | {program} | {} |", cells.join(" | "));
-                }
-            }
-        }
-    }
-
-    fn growth(&self, text: &mut String) {
-        let _ = writeln!(
-            text,
-            "\n## Growth\n\nCoracle only, one turn per point. The defaults are {SHARDS} shards, \
-             {CALLERS} callers, 256-byte values and {} keys; values above 4 KiB have 64 callers.\
-             \n\n| by | steps | puts/s | gets/s |\n|---|---|---|---|",
-            grow::KEYS
-        );
-        let list = |values: Vec<String>| values.join(", ");
-        for axis in self.axes() {
-            let points = ["put", "get"].map(|kind| self.points(axis, kind));
-            let steps = list(points[0].iter().map(|(step, _)| step.to_string()).collect());
-            let [puts, gets] =
-                points.map(|line| list(line.iter().map(|(_, rate)| report::rate(*rate)).collect()));
-            let _ = writeln!(text, "| {} | {steps} | {puts} | {gets} |", axis.name());
-        }
-        for axis in self.axes() {
-            let (name, file) = (axis.name(), axis.name().replace(' ', "-"));
-            let _ = writeln!(text, "\n![by {name}](performance/{file}.svg)");
-            let _ = writeln!(text, "![p99 by {name}](performance/{file}-p99.svg)");
-        }
-    }
-
-    fn machine(&self, text: &mut String) {
-        let idle = ["coracle", "etcd", "valkey"].map(|system| {
-            let cores = self.results.rate(&format!("idle neighbour/{system}")).unwrap_or(0.0);
-            format!("{system} {:.1} %", cores * 100.0)
-        });
-        let Timing { rounds, window, warmup, overload, .. } = self.timing;
-        let overload = if overload.is_zero() {
-            "no overload".to_owned()
-        } else {
-            format!("overload {overload:?}")
-        };
-        let rounds = format!(
-            "{rounds} of {window:?} per cell after a warm-up of {warmup:?} (YCSB {:?}, \
-             {overload}), interleaved; one round for Valkey, lone gets, YCSB E, and the \
-             figures for comparison other than scans",
-            window / 2
-        );
-        let ours = "three nodes with default settings, except a memory budget of 2 GiB";
-        let rows = [
-            ("machine", format!("{}, {}", report::cpu_model(), report::machine())),
-            ("kernel", format!("Linux {}", report::kernel())),
-            ("Coracle", format!("{}, {ours}", env!("CARGO_PKG_VERSION"))),
-            ("etcd", format!("{}, three nodes, default settings, quota 8 GiB", Etcd::version())),
-            ("Valkey", format!("{}, one node, appendfsync always", Redis::version())),
-            (
-                "data",
-                format!(
-                    "{} keys of 16 bytes, values of {} bytes, three replicas, every write synced",
-                    self.workload.keys,
-                    self.workload.value_bytes()
-                ),
-            ),
-            ("rounds", rounds),
-            ("background load", format!("{} of a core, idle", idle.join(", "))),
-            ("command", format!("`{}`", report::page_command())),
-            ("took", format!("{:.0} min", self.took.as_secs_f64() / 60.0)),
-        ];
-        text.push_str("| | |\n|---|---|\n");
-        for (name, value) in rows {
-            let _ = writeln!(text, "| {name} | {value} |");
-        }
-        text.push('\n');
-    }
-
-    fn stages(&self, text: &mut String) {
-        text.push_str(
-            "Means of the last round. A request spends time in the *client's queue*, on the \
-             *wire* (everything that neither side measures: gRPC, the kernel, and waiting \
-             for a CPU), and in the *server*, whose stages follow. Stages overlap: \
-             *replicate* includes the leader's and the followers' syncs and *apply*.\n\n",
-        );
-        let cells = ["get/coracle", "put/coracle", "batch get/coracle", "batch put/coracle"];
-        let stats = cells.map(|cell| (cell, self.results.stats(cell)));
-        let mut heading = "| | caller | client's queue | wire | server |".to_owned();
-        STAGES.iter().for_each(|stage| {
-            let _ = write!(heading, " {} |", stage.replace('_', " "));
-        });
-        heading.push_str(" syncs/s/node | servers' cores | load's cores |\n|");
-        let columns = 5 + STAGES.len() + 3;
-        text.push_str(&heading);
-        text.push_str(&"---|".repeat(columns));
-        text.push('\n');
-        for (cell, stats) in stats {
-            let Some(stats) = stats else { continue };
-            let _ = writeln!(text, "{}", self.stages_row(cell, stats));
-        }
-    }
-
-    fn stages_row(&self, cell: &str, stats: &ClusterStats) -> String {
-        let caller = self.results.mean(cell).unwrap_or_default();
-        let wire = caller.saturating_sub(stats.client_queue + stats.request);
-        let parts = [caller, stats.client_queue, wire, stats.request].map(report::duration);
-        let mut row = format!("| {} | {} |", cell.trim_end_matches("/coracle"), parts.join(" | "));
-        for stage in STAGES {
-            let found = stats.stages.iter().find(|(name, _)| *name == stage);
-            let found = found.map_or("–".to_owned(), |(_, mean)| report::duration(*mean));
-            let _ = write!(row, " {found} |");
-        }
-        let syncs = stats.syncs_per_second.map_or("–".to_owned(), report::rate);
-        let _ = write!(row, " {syncs} | {:.2} | {:.2} |", stats.cores[0], stats.cores[1]);
-        row
-    }
-
-    fn cells(&self, text: &mut String) {
-        text.push_str("| load | Coracle, per s | p50 | p99 | etcd, per s | p50 | p99 | failed |\n");
-        text.push_str("|---|---|---|---|---|---|---|---|\n");
-        let rate = |cell: &str| self.results.rate(cell).map_or("–".to_owned(), report::rate);
-        let figures = |cell: &str| {
-            let [p50, p99] = [Quantile::P50, Quantile::P99].map(|quantile| {
-                self.results.latency(cell, quantile).map_or("–".to_owned(), report::duration)
-            });
-            format!("{} | {p50} | {p99}", rate(cell))
-        };
-        for load in COMPARED.split(',') {
-            let [ours, theirs] = ["coracle", "etcd"].map(|system| format!("{load}/{system}"));
-            let failed = format!("{}/{}", self.results.failed(&ours), self.results.failed(&theirs));
-            let (ours, theirs) = (figures(&ours), figures(&theirs));
-            let _ = writeln!(text, "| {load} | {ours} | {theirs} | {failed} |");
-        }
-        text.push_str("\n| for comparison | per s |\n|---|---|\n");
-        for cell in OTHERS {
-            let _ = writeln!(text, "| {cell} | {} |", rate(cell));
-        }
-    }
-
-    fn axes(&self) -> Vec<Axis> {
-        let measured = |axis: &Axis| !self.points(*axis, "put").is_empty();
-        Axis::ALL.into_iter().filter(measured).collect()
-    }
-
-    fn points(&self, axis: Axis, kind: &str) -> Vec<(f64, f64)> {
-        let steps = axis.steps().iter().copied();
-        let point = |step: u64| {
-            let rate = self.results.rate(&format!("{}/{kind}/{step}", axis.name()))?;
-            Some((step as f64, rate))
-        };
-        steps.filter_map(point).collect()
-    }
-
-    fn p99_points(&self, axis: Axis, kind: &str) -> Vec<(f64, f64)> {
-        let steps = axis.steps().iter().copied();
-        let point = |step: u64| {
-            let cell = format!("{}/{kind}/{step}", axis.name());
-            let p99 = self.results.latency(&cell, Quantile::P99)?;
-            Some((step as f64, p99.as_secs_f64() * 1e3))
-        };
-        steps.filter_map(point).collect()
-    }
-
-    /// Renders all charts as pairs of name and SVG.
-    pub fn charts(&self) -> Vec<(String, String)> {
-        let rate = |cell: String| self.results.rate(&cell);
-        let group = |(label, load): (&str, &str)| {
-            (label.to_owned(), SYSTEMS.map(|(_, system)| rate(format!("{load}/{system}"))).to_vec())
-        };
-        let bars = BarChart {
-            title: "Operations a second (logarithmic)".to_owned(),
-            y_label: "operations a second".to_owned(),
-            names: SYSTEMS.map(|(name, _)| name.to_owned()).to_vec(),
-            groups: HEADLINE.map(group).to_vec(),
-        };
-        let mut charts = vec![("systems".to_owned(), bars.svg())];
-        let group = |letter: char| {
-            let bars = ["coracle", "etcd"].map(|system| rate(format!("ycsb {letter}/{system}")));
-            (letter.to_ascii_uppercase().to_string(), bars.to_vec())
-        };
-        let bars = BarChart {
-            title: "YCSB, operations a second, 256 callers (logarithmic)".to_owned(),
-            y_label: "operations a second".to_owned(),
-            names: vec!["coracle".to_owned(), "etcd".to_owned()],
-            groups: ['a', 'b', 'c', 'd', 'f'].map(group).to_vec(),
-        };
-        charts.push(("ycsb".to_owned(), bars.svg()));
-        for axis in self.axes() {
-            let file = axis.name().replace(' ', "-");
-            let lines = |what: &str, up: &str, of: &dyn Fn(&str) -> Vec<(f64, f64)>| LineChart {
-                title: format!("{what}, by {}", axis.name()),
-                x_label: axis.name().to_owned(),
-                y_label: up.to_owned(),
-                is_log: true,
-                lines: ["put", "get"].map(|kind| (kind.to_owned(), of(kind))).to_vec(),
+/// Renders a table whose first `labels` columns hold text, and whose others hold figures.
+pub fn table(heading: &[&str], labels: usize, rows: &[Vec<String>]) -> String {
+    let heading: Vec<String> = heading.iter().map(|cell| (*cell).to_owned()).collect();
+    let rule = (0..heading.len()).map(|at| if at < labels { "---" } else { "--:" }.to_owned());
+    let rule: Vec<String> = rule.collect();
+    let lines: Vec<&Vec<String>> = [&heading, &rule].into_iter().chain(rows).collect();
+    let width = |at: usize| lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
+    let mut text = String::new();
+    for line in &lines {
+        for (at, cell) in line.iter().enumerate() {
+            let width = width(at);
+            let _ = match at < labels {
+                true => write!(text, "| {cell:<width$} "),
+                false => write!(text, "| {cell:>width$} "),
             };
-            let rates = lines("Throughput", "operations a second", &|kind| self.points(axis, kind));
-            let p99 = lines("p99", "milliseconds", &|kind| self.p99_points(axis, kind));
-            charts.push((file.clone(), rates.svg()));
-            charts.push((format!("{file}-p99"), p99.svg()));
         }
-        charts
-    }
-}
-
-fn shown(results: &Results, cell: &str) -> String {
-    results.rate(cell).map_or("–".to_owned(), report::rate)
-}
-
-/// Renders labelled cells as Markdown, with a column for the baseline if it was measured.
-pub fn programs_table(results: &Results, rows: &[(&str, &str)]) -> String {
-    let has_baseline =
-        rows.iter().any(|(_, cell)| results.rate(&format!("{cell}/{BASELINE}")).is_some());
-    let programs: &[&str] = if has_baseline { &[OURS, BASELINE] } else { &[OURS] };
-    let mut text =
-        format!("| | {} |\n|---|{}\n", programs.join(" | "), "--:|".repeat(programs.len()));
-    for (label, cell) in rows {
-        let figures = programs.iter().map(|program| shown(results, &format!("{cell}/{program}")));
-        let _ = writeln!(text, "| {label} | {} |", figures.collect::<Vec<_>>().join(" | "));
+        text.push_str("|\n");
     }
     text
 }
 
-/// Renders the table of aims as Markdown.
-pub fn aims_table(aims: &[Aim]) -> String {
-    let mut text =
-        String::from("| work | aim | reached | met | figures |\n|---|---|---|---|---|\n");
-    for aim in aims {
-        let sign = if aim.at_least { "≥" } else { "≤" };
-        let show = |value: f64| match aim.measure {
-            measure if measure.starts_with('×') && value < 0.005 => format!("< 0.01 {measure}"),
-            measure if measure.starts_with('×') => format!("{value:.2} {measure}"),
-            "MiB" => format!("{value:.2} MiB"),
-            measure => format!("{:.1} % {}", value * 100.0, measure.replace("share", "")),
-        };
-        let reached = match aim.reached {
-            None => "not measured".to_owned(),
-            Some(_) if !aim.is_meaningful => "no ratio".to_owned(),
-            Some(value) => show(value),
-        };
-        let verdict = match aim.is_met() {
-            _ if aim.aim == 0.0 => "",
-            Some(true) => "✓",
-            Some(false) => "falls short",
-            None => "?",
-        };
-        let wanted =
-            if aim.aim == 0.0 { "–".to_owned() } else { format!("{sign} {}", show(aim.aim)) };
-        let (work, figures) = (&aim.work, &aim.figures);
-        let _ =
-            writeln!(text, "| {work} | {wanted} | {} | {verdict} | {figures} |", reached.trim());
-    }
-    text
+/// Returns the page with `text` in the place of a table; `None` if it has no such place.
+fn fill(page: &str, name: &str, text: &str) -> Option<String> {
+    let (begin, end) = (format!("<!--{name}-->"), format!("<!--/{name}-->"));
+    let (before, rest) = page.split_once(&begin)?;
+    let (_, after) = rest.split_once(&end)?;
+    Some(format!("{before}{begin}\n{text}\n\n{end}{after}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::{Distribution, Mix};
 
     #[test]
-    fn no_ratio_is_shown_as_zero_or_against_the_least_delay() {
-        let mut results = Results::default();
-        for (watches, delays_us) in aims::WATCHES.iter().zip([[158, 1], [2, 900], [30, 20]]) {
-            for (system, us) in ["coracle", "etcd"].iter().zip(delays_us) {
-                let mut row = report::Row::figure("delay", 1.0);
-                row.latencies[0] = Duration::from_micros(us);
-                results.record(&format!("delay {watches}/{system}"), row);
-            }
-        }
-        let table = aims_table(&aims::of_watch_rates(&results));
-        for cells in [
-            "| no ratio | falls short | 158 µs / 1 µs |",
-            "| < 0.01 × etcd | ✓ | 2 µs / 900 µs |",
-            "| 1.50 × etcd | falls short | 30 µs / 20 µs |",
-        ] {
-            assert!(table.contains(cells), "{table}");
-        }
+    fn labels_stand_on_the_left_and_figures_on_the_right() {
+        let text = table(&["load", "µs"], 1, &[vec!["get".to_owned(), "1000".to_owned()]]);
+        assert_eq!(text, "| load |   µs |\n| ---  |  --: |\n| get  | 1000 |\n");
     }
 
     #[test]
-    fn the_page_contains_the_results() {
-        let mut results = Results::default();
-        for (cell, rate) in [
-            ("get/coracle", 300_000.0),
-            ("get/etcd", 4_000.0),
-            ("ycsb a/coracle", 5.0),
-            ("clients/put/1", 500.0),
-            ("clients/put/16", 1_500.0),
-        ] {
-            results.record_figure(cell, rate);
-        }
-        let row = || report::Row::figure("turn", 4_000.0);
-        let [puts, gets] = [put_cost::MANY_SHARDS, put_cost::GETS].map(|it| format!("{it}/{OURS}"));
-        versus::record(&mut results, &puts, OpKind::Put, row(), &[300.0, 600.0, 2.0]);
-        versus::record(&mut results, &gets, OpKind::Get, row(), &[6.5]);
-        let earlier = format!("{}/{BASELINE}", put_cost::GETS);
-        versus::record(&mut results, &earlier, OpKind::Get, row(), &[7.5]);
-        let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 10, 256, 1).unwrap();
-        let page = ReportPage {
-            results: &results,
-            workload: &workload,
-            timing: Timing::QUICK,
-            took: Duration::from_secs(120),
-        };
+    fn a_run_replaces_only_its_own_table() {
+        let page = "Text.\n<!--a-->\nold\n<!--/a-->\nMore.\n<!--ab-->\nkept\n<!--/ab-->\n<!--c-->";
+        assert_eq!(fill(page, "a", "new"), Some(page.replace("old", "new\n")));
+        assert_eq!((fill(page, "b", "new"), fill(page, "c", "new")), (None, None));
+
         let dir = tempfile::tempdir().unwrap();
-        page.write(dir.path()).unwrap();
-        let kept = Aim { work: "kept".to_owned(), ..aims::all(&results).swap_remove(0) };
-        section::save_aims(dir.path(), aims::GROWING_SHARD, &aims_table(&[kept])).unwrap();
-        section::Section::Security.save(dir.path(), "Cost", "saved figures").unwrap();
-        section::Section::Backups.save(dir.path(), "Speed", "saved figures").unwrap();
-        page.write(dir.path()).unwrap();
-        let text = fs::read_to_string(dir.path().join("performance.md")).unwrap();
-        for link in ["performance/security.md", "performance/backups.md"] {
-            let saved = fs::read_to_string(dir.path().join(link)).unwrap();
-            assert!(saved.contains("saved figures") && text.contains(link), "{saved}\n{text}");
-        }
-        assert!(text.contains("| coracle | 4000 | 6.50 |"), "{text}");
-        let aims = fs::read_to_string(dir.path().join("aims.md")).unwrap();
-        assert!(aims.contains("≥ 20.00 × etcd | 75.00 × etcd | ✓"), "{aims}");
-        assert!(aims.contains("| baseline | 4000 | 7.50 |"), "{aims}");
-        assert!(!text.contains("baseline") && !text.contains("aims.md"), "{text}");
-        let first = text.lines().find(|line| line.starts_with("## "));
-        assert!(text.find("| bulk gets |") < text.find("## ") && aims.contains("kept"), "{aims}");
-        assert!(first == Some("## Method") && !text.contains('≥'), "{text}");
-        assert!(
-            text.contains("10 keys of 16 bytes") && text.contains("| 4000 | 300 | 600 | 2.00 |"),
-            "{text}"
-        );
-        assert!(text.contains("| clients | 1, 16 | 500, 1500 |"), "{text}");
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            assert!(link == "#method" || dir.path().join(link).exists(), "{link}");
-        }
-        assert!(text.contains("clients.svg") && !text.contains("shards.svg"), "{text}");
+        let opts = PageOptions { docs: Some(dir.path().to_owned()) };
+        assert!(opts.publish("a", "new").is_err(), "the page is written by hand");
+        fs::write(dir.path().join(PAGE), page).unwrap();
+        opts.publish("a", "new\n").unwrap();
+        opts.publish("b", "lost").unwrap();
+        let filled = fs::read_to_string(dir.path().join(PAGE)).unwrap();
+        assert!(filled.starts_with("Text.\n<!--a-->\n`./x bench"), "{filled}");
+        assert!(filled.contains("\n\nnew\n\n<!--/a-->\nMore.\n<!--ab-->\nkept"), "{filled}");
+        assert!(!filled.contains("lost"), "{filled}");
     }
 }

@@ -1,4 +1,4 @@
-//! Manages a benchmark's child processes: lifetime, logs, free ports and quotas.
+//! Runs a benchmark's child processes other than nodes: peers, commands and load programs.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -106,33 +106,6 @@ impl Process {
         self.id().map(|id| cpu_time(Some(id))).unwrap_or_default()
     }
 
-    /// Returns resident memory in bytes, excluding file mappings.
-    pub fn memory_bytes(&self) -> u64 {
-        self.counter("status", "RssAnon:").unwrap_or(0) << 10
-    }
-
-    /// Returns the bytes written to disk so far, including those still in the page cache.
-    pub fn written_bytes(&self) -> u64 {
-        self.counter("io", "write_bytes:").unwrap_or(0)
-    }
-
-    /// Returns the bytes written so far to anything, also to sockets and to files in memory.
-    pub fn output_bytes(&self) -> u64 {
-        self.counter("io", "wchar:").unwrap_or(0)
-    }
-
-    /// Returns the bytes read from disk so far, without those that the page cache had.
-    pub fn disk_read_bytes(&self) -> u64 {
-        self.counter("io", "read_bytes:").unwrap_or(0)
-    }
-
-    /// Returns the number that follows `label` in one of the process's files in `/proc`.
-    fn counter(&self, file: &str, label: &str) -> Option<u64> {
-        let text = fs::read_to_string(format!("/proc/{}/{file}", self.id()?)).ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix(label))?;
-        line.split_whitespace().next()?.parse().ok()
-    }
-
     /// Kills the process and waits for it to exit.
     pub async fn stop(&mut self) {
         // Fails only if the process has already exited.
@@ -144,87 +117,6 @@ impl Process {
 pub fn free_ports(ip: IpAddr, count: usize) -> Result<Vec<SocketAddr>, Failure> {
     let free = free_addresses(ip, QUIET_PORTS, count, &mut rand::rng());
     free.map_err(Failure::of("choose ports"))
-}
-
-const ROOT_V1: &str = "/sys/fs/cgroup/cpu";
-const MEMORY_V1: &str = "/sys/fs/cgroup/memory";
-const ROOT_V2: &str = "/sys/fs/cgroup";
-
-/// Quota period. Short, so that a throttled process waits for milliseconds, well below the
-/// heartbeat timeout.
-const PERIOD_US: u64 = 10_000;
-/// The shortest quota that the kernel accepts. A smaller share gets a longer period.
-const QUOTA_US_MIN: u64 = 1_000;
-
-/// A quota shared by several processes, using cgroups v1 or v2. Requires root. Dropping it
-/// lifts the limit.
-pub struct Quota {
-    group: PathBuf,
-    root: PathBuf,
-}
-
-impl Quota {
-    /// Limits the processes to `cores` cores in total.
-    pub fn limit(pids: &[u32], cores: f64) -> Result<Quota, Failure> {
-        let period_us = PERIOD_US.max((QUOTA_US_MIN as f64 / cores).ceil() as u64);
-        let quota_us = QUOTA_US_MIN.max((period_us as f64 * cores) as u64);
-        if is_v2() {
-            write(&Path::new(ROOT_V2).join("cgroup.subtree_control"), "+cpu")?;
-            return Quota::make(ROOT_V2, pids, &[("cpu.max", format!("{quota_us} {period_us}"))]);
-        }
-        let limits = [("cpu.cfs_period_us", period_us), ("cpu.cfs_quota_us", quota_us)];
-        Quota::make(ROOT_V1, pids, &limits.map(|(file, us)| (file, us.to_string())))
-    }
-
-    /// Limits the memory and the page cache that the processes touch from now on, in total.
-    pub fn memory(pids: &[u32], bytes: u64) -> Result<Quota, Failure> {
-        if is_v2() {
-            write(&Path::new(ROOT_V2).join("cgroup.subtree_control"), "+memory")?;
-            return Quota::make(ROOT_V2, pids, &[("memory.max", bytes.to_string())]);
-        }
-        // Below this process's own group, so that its limit still holds.
-        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let own = groups.lines().find_map(|line| line.split_once(":memory:"));
-        let root = format!("{MEMORY_V1}{}", own.map_or("", |(_, path)| path));
-        Quota::make(&root, pids, &[("memory.limit_in_bytes", bytes.to_string())])
-    }
-
-    fn make(root: &str, pids: &[u32], limits: &[(&str, String)]) -> Result<Quota, Failure> {
-        let name = pids.first().copied().unwrap_or_else(std::process::id);
-        let group = Path::new(root).join(format!("coracle-bench-{name}"));
-        let what = format!("make {} (requires root)", group.display());
-        fs::create_dir(&group).map_err(Failure::of(what))?;
-        let quota = Quota { group, root: root.into() };
-        for (file, limit) in limits {
-            write(&quota.group.join(file), limit)?;
-        }
-        for pid in pids {
-            write(&quota.group.join("cgroup.procs"), &pid.to_string())?;
-        }
-        Ok(quota)
-    }
-}
-
-fn is_v2() -> bool {
-    Path::new(ROOT_V2).join("cgroup.controllers").exists()
-}
-
-fn write(file: &Path, text: &str) -> Result<(), Failure> {
-    fs::write(file, text).map_err(|error| {
-        let file = file.display();
-        Failure::new(format!("{file}: {error} (writing cgroups requires root)"))
-    })
-}
-
-impl Drop for Quota {
-    fn drop(&mut self) {
-        let pids = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
-        for pid in pids.lines() {
-            // The process may have exited.
-            let _ = fs::write(self.root.join("cgroup.procs"), pid);
-        }
-        let _ = fs::remove_dir(&self.group);
-    }
 }
 
 #[cfg(test)]

@@ -101,29 +101,36 @@ pub fn write_json(path: &Path, value: &Value) -> Result<(), Failure> {
 /// Describes the machine and the build. Includes the load average, because scheduling dominates
 /// latency on a busy machine.
 pub fn machine() -> String {
-    let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let memory = coracle_server_base::config::machine_memory_bytes().unwrap_or(0) >> 30;
+    let profile = if is_release() { "release build" } else { "not a release build" };
+    let loads = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let load = loads.split_whitespace().next().unwrap_or("unknown");
+    format!("{} cores, load average {load}, {memory} GiB, {profile}", cores())
+}
+
+/// Names the command, the release and the machine of a table.
+pub fn origin() -> String {
+    let (command, release) = (without_paths(std::env::args().skip(1)), env!("CARGO_PKG_VERSION"));
+    let profile = if is_release() { "" } else { ", not a release build" };
+    format!("`{command}`: {release} on {}, {} cores{profile}.", cpu_model(), cores())
+}
+
+/// Returns the number of cores on this machine.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+}
+
+fn is_release() -> bool {
     // Only its folder distinguishes the profile `experiment` from `release`.
     let program = std::env::current_exe().unwrap_or_default();
     let is_experiment = program.parent().is_some_and(|folder| folder.ends_with("experiment"));
-    let is_release = !cfg!(debug_assertions) && !is_experiment;
-    let profile = if is_release { "release build" } else { "not a release build" };
-    let loads = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load = loads.split_whitespace().next().unwrap_or("unknown");
-    format!("{cores} cores, load average {load}, {memory} GiB, {profile}")
+    !cfg!(debug_assertions) && !is_experiment
 }
 
-/// Returns the CPU model name.
-pub fn cpu_model() -> String {
+fn cpu_model() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = cpus.lines().find_map(|line| line.strip_prefix("model name"));
     name.and_then(|name| name.split_once(": ")).map_or("unknown", |(_, name)| name).to_owned()
-}
-
-/// Returns the kernel version.
-pub fn kernel() -> String {
-    let version = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    version.trim().to_owned()
 }
 
 /// Returns the command line that repeats this run.
@@ -132,24 +139,12 @@ pub fn command() -> String {
     std::iter::once("./x bench".to_owned()).chain(args).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the command line for a page of the manual: without baselines and this machine's paths.
-pub fn page_command() -> String {
-    without_paths(std::env::args().skip(1), false)
-}
-
-/// Returns the command line for the page of the aims, which names the baselines.
-pub fn aims_command() -> String {
-    without_paths(std::env::args().skip(1), true)
-}
-
 /// Omits the options that only place files, and shortens programs to their file names.
-fn without_paths(mut args: impl Iterator<Item = String>, names_baselines: bool) -> String {
+fn without_paths(mut args: impl Iterator<Item = String>) -> String {
     let mut words = vec!["./x bench".to_owned()];
     while let Some(arg) = args.next() {
         let option = arg.split('=').next().unwrap_or_default();
-        let is_program =
-            matches!(option, "--baseline" | "--baseline-bench" | "--old" | "--program");
-        if !is_program && !matches!(option, "--dir" | "--docs" | "--rows") {
+        if !matches!(option, "--program" | "--dir" | "--docs" | "--rows") {
             words.push(arg);
             continue;
         }
@@ -157,7 +152,7 @@ fn without_paths(mut args: impl Iterator<Item = String>, names_baselines: bool) 
             Some((_, path)) => path.to_owned(),
             None => args.next().unwrap_or_default(),
         };
-        if is_program && (names_baselines || option == "--program") {
+        if option == "--program" {
             let name = Path::new(&path).file_name().unwrap_or_default();
             words.push(format!("{option} {}", name.to_string_lossy()));
         }
@@ -236,12 +231,9 @@ mod tests {
 
     #[test]
     fn the_command_on_a_page_has_no_paths() {
-        let line = "report --dir /d --baseline /a/old --docs=/e --keys=9 --program=/b=c/new \
-                    --rows /r --quick";
-        let shown = without_paths(line.split(' ').map(str::to_owned), false);
+        let line = "report --dir /d --docs=/e --keys=9 --program=/b=c/new --rows /r --quick";
+        let shown = without_paths(line.split(' ').map(str::to_owned));
         assert_eq!(shown, "./x bench report --keys=9 --program new --quick");
-        let shown = without_paths(line.split(' ').map(str::to_owned), true);
-        assert_eq!(shown, "./x bench report --baseline old --keys=9 --program new --quick");
     }
 
     #[test]

@@ -1,166 +1,167 @@
-//! Runs the parts of a report. It writes the page after each part and goes on after a failure, so
-//! that no finished measurement is lost.
+//! Runs the parts of a report. It publishes each part's tables when the part ends, so that a later
+//! failure loses no finished measurement.
 
-use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
-use crate::aims;
-use crate::client_cost;
 use crate::cluster::program;
 use crate::failure::Failure;
-use crate::grow::{self, Axis};
-use crate::overload::Overload;
-use crate::page::{ReportPage, aims_table};
-use crate::put_cost::{self, BASELINE};
-use crate::results::Results;
-use crate::suite::{self, Suite, Timing};
+use crate::overload::{self, Overload};
+use crate::page::{self, NONE};
+use crate::peer::etcd::Etcd;
+use crate::peer::redis::Redis;
+use crate::report;
+use crate::results::{Quantile, Results};
+use crate::rounds::RoundsOptions;
+use crate::suite::{self, IDLE_NODES, IDLE_SHARDS, Suite, Timing};
 use crate::testbed::{Testbed, TestbedOptions};
-use crate::versus::Program;
 use crate::workload::{Distribution, Mix, Workload};
+
+/// The rows of the table `peers`: label, and start of the cells.
+const PEERS: [(&str, &str); 17] = [
+    ("bulk gets", "batch get"),
+    ("bulk puts", "batch put"),
+    ("concurrent gets", "get"),
+    ("concurrent puts", "put"),
+    ("plain gets", "unary get"),
+    ("plain puts", "unary put"),
+    ("lone gets", "one get"),
+    ("lone puts", "one put"),
+    ("paced gets", "half get"),
+    ("paced puts", "half put"),
+    ("YCSB A", "ycsb a"),
+    ("YCSB B", "ycsb b"),
+    ("YCSB C", "ycsb c"),
+    ("YCSB D", "ycsb d"),
+    ("YCSB E", "ycsb e"),
+    ("YCSB F", "ycsb f"),
+    ("scan, MB", "scan"),
+];
+
+/// The rows of the table `limits`: label and cell.
+const LIMITS: [(&str, &str); 12] = [
+    ("gRPC alone: pipelined gets", "get/echo"),
+    ("gRPC alone: pipelined puts", "put/echo"),
+    ("gRPC alone: plain gets", "unary get/echo"),
+    ("gRPC alone: plain puts", "unary put/echo"),
+    ("RocksDB alone: gets", "get/rocksdb"),
+    ("RocksDB alone: scan, MB", "scan/rocksdb"),
+    ("RocksDB alone: synced puts of one thread", "rocksdb singly"),
+    ("RocksDB alone: synced puts of 64 threads", "rocksdb 64 threads"),
+    ("RocksDB alone: synced puts in batches of 256", "rocksdb batches of 256"),
+    ("three RocksDBs that sync like the concurrent puts", "put/rocksdb"),
+    ("three RocksDBs that sync like the bulk puts", "batch put/rocksdb"),
+    ("the disk: synced writes of 4 KiB", "disk"),
+];
 
 /// Options of `report`.
 #[derive(Debug, Args)]
 pub struct ReportOptions {
-    /// One short round with fewer keys and no scaling runs; takes about 5 minutes
-    #[arg(long)]
-    quick: bool,
-    /// Longer measurements, and growth up to 10 million keys; takes about 50 minutes
+    /// Measure only this part
+    #[arg(long, value_enum, value_name = "PART")]
+    only: Option<Part>,
+    /// Longer measurements
     #[arg(long, conflicts_with = "quick")]
     long: bool,
-    /// Two short rounds without overload, idle clusters and scaling runs; takes about 7 minutes
-    #[arg(long, conflicts_with_all = ["quick", "long"])]
-    short: bool,
-    /// Also compare the client's CPU time with that of this earlier `coracle-bench` binary
-    #[arg(long, value_name = "FILE")]
-    baseline_bench: Option<PathBuf>,
-    /// Also compare puts, gets and an import with this earlier `coracle` binary
-    #[arg(long, value_name = "FILE")]
-    baseline: Option<PathBuf>,
-    /// Keys to preload [default: 1,000,000, short: 300,000, quick: 100,000]
+    /// Keys to preload [default: 1,000,000, quick: 100,000]
     #[arg(long, value_name = "K")]
     keys: Option<u64>,
-    /// Directory on the disk under test
-    #[arg(long, default_value = ".", value_name = "D")]
-    dir: PathBuf,
-    /// Output directory for performance.md
-    #[arg(long, default_value = "docs", value_name = "D")]
-    docs: PathBuf,
     /// Output file for all measured rows, as NDJSON
     #[arg(long, default_value = "bench-rows.ndjson", value_name = "FILE")]
     rows: PathBuf,
-    /// Server binary [default: `coracle` next to this binary]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
-    /// Measure only these scaling axes
-    #[arg(long, value_delimiter = ',', value_name = "AXIS,AXIS")]
-    only_growth: Vec<Axis>,
+    #[command(flatten)]
+    run: RoundsOptions,
 }
 
-/// A report in progress.
-struct ReportRun<'a> {
-    opts: &'a TestbedOptions,
-    docs: &'a Path,
-    timing: Timing,
-    began: Instant,
-    results: Results,
-    failures: Vec<String>,
-    progress: &'a dyn Fn(&str),
+/// A part of the report.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+enum Part {
+    /// Rates and latencies beside etcd and Valkey, and the limits of gRPC, RocksDB and the disk
+    Peers,
+    /// Goodput at twice the peak, beside etcd; requires root
+    Overload,
+    /// Processor time and memory of five idle nodes
+    Idle,
 }
 
-/// Runs the report. Fails, after writing the page, if a part failed or a response was wrong.
+/// Runs the report. Fails if a response was wrong.
 pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let (timing, keys) = match (args.quick, args.short, args.long) {
-        (true, ..) => (Timing::QUICK, 100_000),
-        (_, true, _) => (Timing::SHORT, 300_000),
-        (.., true) => (Timing::LONG, 1_000_000),
+    let (timing, keys) = match (args.run.quick, args.long) {
+        (true, _) => (Timing::QUICK, 100_000),
+        (_, true) => (Timing::LONG, 1_000_000),
         _ => (Timing::FULL, 1_000_000),
     };
-    for path in args.baseline.iter().chain(&args.baseline_bench) {
-        // Reject a mistyped path before the page is replaced.
-        Program::new(BASELINE, path)?;
-    }
+    let timing = Timing { rounds: args.run.rounds(timing.rounds, timing.rounds), ..timing };
     let keys = args.keys.unwrap_or(keys);
-    let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
-    let opts = TestbedOptions { program: program(args.program)?, dir: args.dir, workload };
-    let mut run = ReportRun {
-        opts: &opts,
-        docs: &args.docs,
-        timing,
-        began: Instant::now(),
-        results: Results::to_file(&args.rows)?,
-        failures: Vec::new(),
-        progress,
+    let opts = TestbedOptions {
+        program: program(args.run.program.clone())?,
+        dir: args.run.dir.clone(),
+        workload: Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?,
     };
-    let is_whole = args.only_growth.is_empty();
-    if is_whole {
-        run.measure_aims(args.baseline.as_deref(), args.baseline_bench.as_deref()).await;
+    if args.only == Some(Part::Overload) {
+        // A whole report only skips this part.
+        overload::check_permission()?;
     }
-    for axis in Axis::ALL {
-        if args.only_growth.contains(&axis) || (is_whole && !args.quick && !args.short) {
-            let outcome = grow::run(axis, &opts, timing, &mut run.results, progress).await;
-            run.finish(&format!("growth by {}", axis.name()), outcome);
+    let runs = |part: Part| args.only.is_none_or(|only| only == part);
+    let (page, mut results) = (&args.run.page, Results::to_file(&args.rows)?);
+    if runs(Part::Peers) || runs(Part::Overload) {
+        let testbed = Testbed::start(&opts, progress).await?;
+        if runs(Part::Peers) {
+            Suite { testbed: &testbed, timing, results: &mut results, progress }.run().await?;
+            results.check_responses()?;
+            let versions = format!("Beside {}, and Valkey {}.", Etcd::version(), Redis::number());
+            let failures = results.failures_text();
+            page.publish("peers", &format!("{}\n{versions}\n{failures}", peers(&results)))?;
+            page.publish("limits", &limits(&results))?;
+        }
+        if runs(Part::Overload) {
+            let overload = Overload { rounds: timing.rounds, window: timing.overload };
+            overload.run_on(&testbed, &mut results, progress).await?;
+            results.check_responses()?;
+            if let Some(text) = overload::text(&results) {
+                page.publish("overload", &text)?;
+            }
         }
     }
-    print!("{}", aims_table(&aims::all(&run.results)));
-    run.results.check_responses()?;
-    match run.failures.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::new(run.failures.join("\n"))),
+    if runs(Part::Idle) {
+        suite::idle(&opts, timing.idle, &mut results, progress).await?;
+        page.publish("idle", &idle(&results))?;
     }
+    Ok(())
 }
 
-impl ReportRun<'_> {
-    async fn measure_aims(&mut self, baseline: Option<&Path>, baseline_bench: Option<&Path>) {
-        let (opts, timing, progress) = (self.opts, self.timing, self.progress);
-        // First, while no other child process can end and add its time.
-        let outcome = client_cost::gets(opts, baseline_bench, &mut self.results, progress).await;
-        self.finish("the client's CPU time", outcome);
-        let outcome = put_cost::run(opts, baseline, timing, &mut self.results, progress).await;
-        self.finish("CPU time", outcome);
-        match Testbed::start(opts, progress).await {
-            Ok(testbed) => self.measure_testbed(&testbed).await,
-            Err(failure) => self.finish("preload", Err(failure)),
+fn peers(results: &Results) -> String {
+    let rows = PEERS.map(|(label, load)| {
+        let [ours, etcd, valkey] = ["coracle", "etcd", "valkey"].map(|it| format!("{load}/{it}"));
+        let mut row = vec![label.to_owned()];
+        for cell in [ours, etcd] {
+            row.extend([results.shown(&cell), results.shown_latency(&cell, Quantile::P99)]);
         }
-        let outcome =
-            client_cost::imports(opts, baseline, timing, &mut self.results, progress).await;
-        self.finish("import", outcome);
-        if timing.idle.is_zero() {
-            return;
-        }
-        let outcome = suite::idle(opts, timing.idle, &mut self.results, progress).await;
-        self.finish("idle clusters", outcome);
-    }
+        row.push(results.shown(&valkey));
+        row
+    });
+    page::table(&["per second", "Coracle", "p99", "etcd", "p99", "Valkey"], 1, &rows)
+}
 
-    async fn measure_testbed(&mut self, testbed: &Testbed) {
-        let (timing, progress) = (self.timing, self.progress);
-        let outcome = Suite { testbed, timing, results: &mut self.results, progress }.run().await;
-        self.finish("comparisons", outcome);
-        if timing.overload.is_zero() {
-            return;
-        }
-        let overload = Overload { rounds: timing.rounds, window: timing.overload };
-        let outcome = overload.run_on(testbed, &mut self.results, progress).await;
-        self.finish("overload", outcome);
-    }
+fn limits(results: &Results) -> String {
+    let rows = LIMITS.map(|(label, cell)| vec![label.to_owned(), results.shown(cell)]);
+    page::table(&["limit", "per second"], 1, &rows)
+}
 
-    /// Notes the outcome of a part, and writes the page with all results so far.
-    fn finish(&mut self, part: &str, outcome: Result<(), Failure>) {
-        let took = self.began.elapsed();
-        let page = ReportPage {
-            results: &self.results,
-            workload: &self.opts.workload,
-            timing: self.timing,
-            took,
-        };
-        let written = page.write(self.docs);
-        for failure in [outcome, written].into_iter().filter_map(Result::err) {
-            (self.progress)(&format!("{part} failed: {failure}"));
-            self.failures.push(format!("{part}: {failure}"));
-        }
-        (self.progress)(&format!("{part} ended after {:.0} s of the run", took.as_secs_f64()));
-    }
+fn idle(results: &Results) -> String {
+    let [few, many] = IDLE_SHARDS;
+    let memory = |shards: u32| results.rate(&format!("idle {shards}/memory"));
+    let rows = IDLE_SHARDS.map(|shards| {
+        // Each further shard has three replicas.
+        let added = memory(many).zip(memory(few)).filter(|_| shards == many);
+        let each = added.map(|(more, less)| (more - less) / f64::from(3 * (many - few)));
+        let [percent, mib] =
+            ["percent", "memory"].map(|it| results.shown(&format!("idle {shards}/{it}")));
+        vec![shards.to_string(), percent, mib, each.map_or(NONE.to_owned(), report::rate)]
+    });
+    let total = format!("MiB of {IDLE_NODES} nodes");
+    page::table(&["shards", "% of a core per node", &total, "MiB per added replica"], 0, &rows)
 }
 
 #[cfg(test)]
@@ -168,23 +169,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_part_leaves_the_earlier_results_on_the_page() {
-        let dir = tempfile::tempdir().unwrap();
-        let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 10, 256, 1).unwrap();
-        let opts = TestbedOptions { program: PathBuf::new(), dir: PathBuf::new(), workload };
-        let mut run = ReportRun {
-            opts: &opts,
-            docs: dir.path(),
-            timing: Timing::QUICK,
-            began: Instant::now(),
-            results: Results::default(),
-            failures: Vec::new(),
-            progress: &|_: &str| {},
-        };
-        run.results.record_figure("put/coracle", 12_345.0);
-        run.finish("comparisons", Err(Failure::new("disk full")));
-        let page = std::fs::read_to_string(dir.path().join("performance.md")).unwrap();
-        assert!(page.contains("12345"), "{page}");
-        assert_eq!(run.failures, ["comparisons: disk full"]);
+    fn the_tables_show_what_was_measured() {
+        let mut results = Results::default();
+        for (cell, figure) in [
+            ("batch get/coracle", 300.0),
+            ("batch get/valkey", 900.0),
+            ("idle 16/memory", 70.0),
+            ("idle 64/memory", 142.0),
+        ] {
+            results.record_figure(cell, figure);
+        }
+        let text = (peers(&results) + &idle(&results)).replace(' ', "");
+        assert!(text.contains("|bulkgets|300|–|–|–|900|"), "{text}");
+        assert!(text.ends_with("|16|–|70.0|–|\n|64|–|142|0.50|\n"), "{text}");
     }
 }

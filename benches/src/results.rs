@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::report::Row;
-use crate::stages::ClusterStats;
+use crate::page::NONE;
+use crate::report::{self, Row};
 
 /// A latency quantile of a row.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,6 @@ pub enum Quantile {
 #[derive(Default)]
 pub struct Results {
     rows: BTreeMap<String, Vec<Row>>,
-    stats: BTreeMap<String, ClusterStats>,
     lines: Option<File>,
 }
 
@@ -86,11 +85,6 @@ impl Results {
         self.record(cell, Row::figure(cell, figure));
     }
 
-    /// Stores the node metrics of a cell, replacing those of the previous round.
-    pub fn record_stats(&mut self, cell: &str, stats: ClusterStats) {
-        self.stats.insert(cell.to_owned(), stats);
-    }
-
     fn write(&mut self, mut line: Value) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         line["at_ms"] = json!(now.as_millis() as u64);
@@ -98,21 +92,6 @@ impl Results {
             // A full disk must not abort the run: the figures are still printed.
             let _ = writeln!(lines, "{line}");
         }
-    }
-
-    /// Iterates over the cells and their rows.
-    pub fn rows(&self) -> impl Iterator<Item = (&str, &[Row])> {
-        self.rows.iter().map(|(cell, rows)| (cell.as_str(), rows.as_slice()))
-    }
-
-    /// Returns the node metrics of a cell.
-    pub fn stats(&self, cell: &str) -> Option<&ClusterStats> {
-        self.stats.get(cell)
-    }
-
-    /// Returns the mean latency of a cell's last round, which the node metrics also cover.
-    pub fn mean(&self, cell: &str) -> Option<Duration> {
-        self.of(cell).last().map(|row| row.mean)
     }
 
     /// Returns the rows of a cell, one per round.
@@ -143,22 +122,15 @@ impl Results {
         Spread::of(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
     }
 
-    /// Returns the median and quartiles of the per-round differences between two cells' figures.
-    pub fn difference_spread(&self, cell: &str, minus: &str) -> Option<Spread> {
-        let pairs = self.of(cell).iter().zip(self.of(minus));
-        Spread::of(pairs.map(|(row, minus)| row.per_second - minus.per_second).collect())
+    /// Formats the median rate or figure of a cell for a table.
+    pub fn shown(&self, cell: &str) -> String {
+        self.rate(cell).map_or(NONE.to_owned(), report::rate)
     }
 
-    /// Returns the median of the per-round ratios between two cells' latencies.
-    pub fn latency_ratio(&self, cell: &str, by: &str, quantile: Quantile) -> Option<f64> {
-        self.latency_ratio_spread(cell, by, quantile).map(|spread| spread.median)
-    }
-
-    /// Like [`Results::latency_ratio`], with the quartiles.
-    pub fn latency_ratio_spread(&self, cell: &str, by: &str, quantile: Quantile) -> Option<Spread> {
-        let of = |row: &Row| row.latencies[quantile as usize].as_secs_f64();
-        let pairs = self.of(cell).iter().zip(self.of(by));
-        Spread::of(pairs.map(|(row, by)| of(row) / of(by)).collect())
+    /// Formats the median of a latency quantile for a table. A plain figure has no latencies.
+    pub fn shown_latency(&self, cell: &str, quantile: Quantile) -> String {
+        let latency = self.latency(cell, quantile).filter(|latency| !latency.is_zero());
+        latency.map_or(NONE.to_owned(), report::duration)
     }
 
     /// Returns the number of a cell's failed operations in all rounds.

@@ -1,14 +1,23 @@
-//! Defines what the benchmarks with alternating rounds share: their options, data set, order of
-//! turns and output.
+//! Defines what the benchmarks with alternating rounds share: their options, data set and order
+//! of turns.
 
-use std::fs;
 use std::path::PathBuf;
+use std::slice;
+use std::sync::Arc;
 
 use clap::Args;
+use coracle_client::Client;
 
+use crate::answer_check::AnswerChecker;
+use crate::binding::System;
+use crate::cluster::{ClusterOptions, program};
 use crate::failure::Failure;
-use crate::section::{self, Section};
+use crate::load;
+use crate::page::PageOptions;
 use crate::workload::{Distribution, Mix, Workload};
+
+/// The keyspace of all loads.
+pub const KEYSPACE: &str = "default";
 
 /// Number of keys. They fit the caches, so that no disk read hides the cost of a check.
 pub const KEYS: u64 = 50_000;
@@ -28,9 +37,9 @@ pub struct RoundsOptions {
     /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Also write the results into the performance pages in this directory
-    #[arg(long, value_name = "D")]
-    docs: Option<PathBuf>,
+    /// Where the tables go
+    #[command(flatten)]
+    pub page: PageOptions,
 }
 
 impl RoundsOptions {
@@ -39,33 +48,26 @@ impl RoundsOptions {
         self.rounds.map_or(if self.quick { quick } else { full }, usize::from)
     }
 
-    /// Prints the results, and saves them under `title` in `section` if `--docs` is given.
-    pub fn publish(&self, section: Section, title: &str, text: &str) -> Result<(), Failure> {
-        print!("{text}");
-        self.docs.as_ref().map_or(Ok(()), |docs| section.save(docs, title, text))
-    }
-
-    /// Prints aims, and saves them under `title` if `--docs` is given.
-    pub fn publish_aims(&self, title: &str, text: &str) -> Result<(), Failure> {
-        print!("{text}");
-        self.docs.as_ref().map_or(Ok(()), |docs| section::save_aims(docs, title, text))
-    }
-
-    /// Prints a page, and saves it as `performance/{name}` if `--docs` is given.
-    pub fn publish_page(&self, name: &str, text: &str) -> Result<(), Failure> {
-        print!("{text}");
-        let Some(docs) = &self.docs else { return Ok(()) };
-        let title = text.lines().next().unwrap_or_default().trim_start_matches("# ");
-        let text = section::move_aims(docs, title, text)?;
-        let dir = docs.join("performance");
-        let written = fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), text));
-        written.map_err(Failure::of(format!("write {name} in {}", dir.display())))
+    /// Describes a cluster of the chosen program on the chosen disk; 0 `shards` are the default.
+    pub fn cluster(&self, nodes: usize, shards: u32) -> Result<ClusterOptions, Failure> {
+        let (program, dir) = (program(self.program.clone())?, self.dir.clone());
+        Ok(ClusterOptions { program, nodes, shards, dir, ..ClusterOptions::default() })
     }
 }
 
 /// Returns a uniform workload on the data set, whose values have the size of a report's.
 pub fn workload(mix: Mix) -> Result<Workload, Failure> {
     Workload::new(mix, Distribution::Uniform, KEYS, 256, 1)
+}
+
+/// Writes the data set through a client, reads it once, and returns the callers of that client.
+pub async fn preloaded(client: &Client) -> Result<System, Failure> {
+    let checker = Arc::new(AnswerChecker::new(KEYS));
+    let system = System::from_clients(slice::from_ref(client), KEYSPACE, checker);
+    let workload = workload(Mix::reads(0))?;
+    load::fill(&system, &workload).await?;
+    load::read_all(&system, &workload).await?;
+    Ok(system)
 }
 
 /// Returns the turns of some rounds, each with the number of its round.

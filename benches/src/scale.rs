@@ -5,25 +5,22 @@
 
 mod idle_clients;
 
-use std::fmt::Write as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_jepsen_live::cluster::quota::Quota;
 pub use idle_clients::IdleOptions;
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;
-use crate::chart::BarChart;
-use crate::cluster::{Cluster, ClusterOptions, connect, program};
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::metrics::cpu_time;
-use crate::process::Quota;
+use crate::page::{self, NONE};
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::rounds::{announced, turns};
-use crate::section::Section;
+use crate::rounds::{RoundsOptions, announced, turns};
 use crate::testbed::preload;
 use crate::workload::{Distribution, Mix, Workload};
 
@@ -33,94 +30,52 @@ const NODES: [usize; 3] = [3, 6, 9];
 const SHARDS_PER_NODE: u32 = 2;
 /// Callers per node: enough to keep it busy, and as many in every size.
 const CALLERS_PER_NODE: usize = 128;
-/// Rounds over all sizes, without `--quick`.
+/// Rounds, without `--quick`.
 const ROUNDS: usize = 3;
 /// Keys of the load.
 const KEYS: u64 = 20_000;
 /// Part of the machine that the largest cluster gets. Gets cost the load more than the nodes, and
 /// a machine without spare time would set the rate.
 const MACHINE_SHARE: f64 = 0.3;
-/// Least rise of a rate, as a fraction of the rise of the nodes.
-const GAIN_MIN: f64 = 0.8;
 /// The loads, each with its percentage of reads.
 const LOADS: [(&str, u32); 2] = [("puts", 0), ("gets", 100)];
 
 /// Options of the benchmark.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub struct ScaleOptions {
-    /// Measure briefly and with 1,000 clients
-    #[arg(long)]
-    pub quick: bool,
     /// Measure only this part
     #[arg(long, value_enum, value_name = "PART")]
-    pub only: Option<Part>,
+    only: Option<Part>,
     /// Cores per node [default: a thirtieth of the machine's]
     #[arg(long, value_name = "CORES")]
-    pub share: Option<f64>,
-    /// Also write the results and a chart into the performance pages in this directory
-    #[arg(long, value_name = "D")]
-    pub docs: Option<PathBuf>,
-    /// Directory on the disk under test
-    #[arg(long, default_value = ".", value_name = "D")]
-    pub dir: PathBuf,
-    /// Server binary [default: `coracle` next to this binary]
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    share: Option<f64>,
+    #[command(flatten)]
+    run: RoundsOptions,
 }
 
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
-pub enum Part {
+enum Part {
     /// Memory and failover with idle clients
     Clients,
     /// Rates of 3, 6 and 9 nodes
     Nodes,
 }
 
-/// Measures and prints the figures. Fails if an aim is missed.
+/// Runs the benchmark. Fails if a response is wrong.
 pub async fn run(opts: ScaleOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let cluster = ClusterOptions {
-        program: program(opts.program.clone())?,
-        nodes: 3,
-        shards: 0,
-        dir: opts.dir.clone(),
-        settings: vec!["storage.memory_budget=512MiB".to_owned()],
-        credentials: None,
-    };
-    let mut is_met = true;
+    let cluster = opts.run.cluster(3, 0)?.with_setting("storage.memory_budget=512MiB");
+    let rounds = opts.run.rounds(1, ROUNDS);
     if opts.only != Some(Part::Clients) {
-        is_met &= compare_sizes(&opts, &cluster, progress).await?.publish(&opts, "Nodes")?;
+        let table = compare_sizes(&opts, &cluster, rounds, progress).await?;
+        opts.run.page.publish("nodes", &table)?;
     }
     if opts.only != Some(Part::Nodes) {
-        let findings = idle_clients::run(&cluster, opts.quick, progress).await?;
-        is_met &= findings.publish(&opts, "Idle clients")?;
+        let clients = if opts.run.quick { 1_000 } else { 10_000 };
+        let table = idle_clients::run(&cluster, clients, rounds, progress).await?;
+        opts.run.page.publish("idle-clients", &table)?;
     }
-    if is_met { Ok(()) } else { Err(Failure::new("an aim is missed")) }
-}
-
-/// The results of one part.
-struct Findings {
-    /// The method and the figures that have no aim, as Markdown.
-    text: String,
-    /// The figures that have one: each with its aim, and whether that is met.
-    aims: Vec<(String, String, bool)>,
-}
-
-impl Findings {
-    /// Prints the results, and saves them under `title` if `--docs` is given. Returns whether all
-    /// aims are met.
-    fn publish(self, opts: &ScaleOptions, title: &str) -> Result<bool, Failure> {
-        let mut text = format!("{}\n| measured | aim | met |\n|---|---|---|\n", self.text);
-        for (figure, aim, is_met) in &self.aims {
-            let verdict = if *is_met { "met" } else { "missed" };
-            let _ = writeln!(text, "| {figure} | {aim} | {verdict} |");
-        }
-        println!("{text}");
-        if let Some(docs) = &opts.docs {
-            Section::Scale.save(docs, title, &text)?;
-        }
-        Ok(self.aims.iter().all(|(_, _, is_met)| *is_met))
-    }
+    Ok(())
 }
 
 fn cell(load: &str, nodes: usize) -> String {
@@ -130,12 +85,12 @@ fn cell(load: &str, nodes: usize) -> String {
 async fn compare_sizes(
     opts: &ScaleOptions,
     base: &ClusterOptions,
+    rounds: usize,
     progress: &dyn Fn(&str),
-) -> Result<Findings, Failure> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    let share = opts.share.unwrap_or(cores * MACHINE_SHARE / NODES[2] as f64);
-    let window = Duration::from_secs(if opts.quick { 4 } else { 15 });
-    let (rounds, mut results) = (if opts.quick { 1 } else { ROUNDS }, Results::default());
+) -> Result<String, Failure> {
+    let share = opts.share.unwrap_or(report::cores() as f64 * MACHINE_SHARE / NODES[2] as f64);
+    let window = Duration::from_secs(if opts.run.quick { 4 } else { 15 });
+    let mut results = Results::default();
     for (_, &nodes) in turns(&NODES, announced(rounds, progress)) {
         progress(&format!("{nodes} nodes with {share:.3} cores each"));
         let shards = SHARDS_PER_NODE * nodes as u32;
@@ -143,64 +98,23 @@ async fn compare_sizes(
         measure(&cluster, share, window, &mut results, progress).await?;
     }
     results.check_responses()?;
-    if let Some(docs) = &opts.docs {
-        let group = |nodes: usize| {
-            let rates = LOADS.map(|(load, _)| results.rate(&cell(load, nodes)));
-            (format!("{nodes} nodes"), rates.to_vec())
-        };
-        let chart = BarChart {
-            title: format!("Nodes with {share:.3} cores each (logarithmic)"),
-            y_label: "operations a second".to_owned(),
-            names: LOADS.iter().map(|(name, _)| (*name).to_owned()).collect(),
-            groups: NODES.map(group).to_vec(),
-        };
-        let dir = docs.join("performance");
-        let written = std::fs::create_dir_all(&dir)
-            .and_then(|()| std::fs::write(dir.join("nodes.svg"), chart.svg()));
-        written.map_err(Failure::of(format!("write nodes.svg in {}", dir.display())))?;
-    }
-    Ok(Findings { text: describe(&results, share, window), aims: judge(&results) })
+    Ok(table(&results))
 }
 
-/// Compares the larger clusters with the smallest within each round, and counts the failures.
-fn judge(results: &Results) -> Vec<(String, String, bool)> {
-    let mut aims = Vec::new();
-    for &nodes in &NODES[1..] {
+/// Compares the larger clusters with the smallest within each round, and lists the failures.
+fn table(results: &Results) -> String {
+    let rows = NODES.map(|nodes| {
+        let mut row = vec![nodes.to_string()];
         for (load, _) in LOADS {
-            let (larger, first) = (cell(load, nodes), cell(load, NODES[0]));
-            let rise = results.ratio(&larger, &first).unwrap_or(f64::NAN);
-            let least = GAIN_MIN * nodes as f64 / NODES[0] as f64;
-            let figure = format!("{larger}: {rise:.2} times the {first}");
-            aims.push((figure, format!("at least {least:.1}"), rise >= least));
+            let (name, first) = (cell(load, nodes), cell(load, NODES[0]));
+            let rise = results.ratio(&name, &first).filter(|_| name != first);
+            let rise = rise.map_or(NONE.to_owned(), report::rate);
+            row.extend([results.shown(&name), rise, results.shown(&format!("{name}/percent"))]);
         }
-    }
-    let failed: u64 = results.rows().map(|(cell, _)| results.failed(cell)).sum();
-    aims.push((format!("failed calls: {failed}"), "none".to_owned(), failed == 0));
-    aims
-}
-
-/// Renders the method and the rates as Markdown.
-fn describe(results: &Results, share: f64, window: Duration) -> String {
-    let mut text = format!(
-        "All nodes share one machine and its disk, so each is held to {share:.3} cores. Only the \
-         ratios carry over to real machines. There are {SHARDS_PER_NODE} shards and \
-         {CALLERS_PER_NODE} callers for each node. In every round, each size gets a new cluster, \
-         and each load runs for {window:?}. Failures are totals. The chart, the ratios and the \
-         other figures are medians of the rounds.\n\n\
-         ![puts and gets, by nodes](nodes.svg)\n\n\
-         | load | per s, in each round | failed | shares used | load's cores |\n\
-         |---|---|---|---|---|\n"
-    );
-    for name in NODES.into_iter().flat_map(|nodes| LOADS.map(|(load, _)| cell(load, nodes))) {
-        let rates: Vec<String> =
-            results.of(&name).iter().map(|row| report::rate(row.per_second)).collect();
-        let (rates, failed) = (rates.join(", "), results.failed(&name));
-        let [percent, cores] = ["percent", "cores"]
-            .map(|figure| results.rate(&format!("{name}/{figure}")).unwrap_or_default());
-        let _ = writeln!(text, "| {name} | {rates} | {failed} | {percent:.0} % | {cores:.2} |");
-    }
-    text.push_str(&results.failures_text());
-    text
+        row
+    });
+    let heading = ["nodes", "puts/s", "ratio", "% used", "gets/s", "ratio", "% used"];
+    page::table(&heading, 0, &rows) + &results.failures_text()
 }
 
 /// Measures each of [`LOADS`] on a new cluster.
@@ -216,8 +130,8 @@ async fn measure(
     let system = System::from_clients(&clients, "default", Arc::new(AnswerChecker::new(KEYS)));
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, KEYS, 256, 1)?;
     preload(&system, &workload, progress).await?;
-    let quotas = cluster.pids().into_iter().map(|pid| Quota::limit(&[pid], share));
-    let quotas: Vec<Quota> = quotas.collect::<Result<_, _>>()?;
+    let quotas = cluster.pids().into_iter().map(|pid| Quota::together(&[pid], share));
+    let quotas = quotas.collect::<Result<Vec<Quota>, String>>().map_err(Failure::new)?;
     let callers = CALLERS_PER_NODE * opts.nodes;
     for (name, reads) in LOADS {
         let workload = workload.with_mix(Mix::reads(reads), Distribution::Uniform);
@@ -231,7 +145,8 @@ async fn measure(
         let used = cores(cluster.cpu_time(), nodes_before) / (share * opts.nodes as f64);
         let name = cell(name, opts.nodes);
         results.record_figure(&format!("{name}/percent"), 100.0 * used);
-        results.record_figure(&format!("{name}/cores"), cores(cpu_time(None), load_before));
+        let own = cores(cpu_time(None), load_before);
+        progress(&format!("{name}: the load used {own:.2} cores"));
         results.record(&name, Row::new(name.as_str(), &tallies.all(), window));
     }
     drop(quotas);
@@ -247,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_round_and_every_failure_is_shown() {
+    fn the_rise_and_every_failure_are_shown() {
         let mut results = Results::default();
         for rate in [150.0, 900.0, 200.0] {
             results.record_figure("puts of 3 nodes", 100.0);
@@ -255,10 +170,8 @@ mod tests {
             row.errors.insert("TimedOut".to_owned(), 2);
             results.record("puts of 6 nodes", row);
         }
-        let text = describe(&results, 0.1, Duration::from_secs(1));
-        assert!(text.contains("| puts of 6 nodes | 150, 900, 200 | 6 |"), "{text}");
+        let text = table(&results);
+        assert!(text.replace(' ', "").contains("|6|200|2.00|"), "{text}");
         assert!(text.contains("- puts of 6 nodes: `TimedOut` (6)"), "{text}");
-        let aims = judge(&results);
-        assert!(aims[0].0.contains("2.00 times") && aims[0].2 && !aims[4].2, "{aims:?}");
     }
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_client::Client;
 use serde_json::{Value, json};
 
 use crate::answer_check::AnswerChecker;
@@ -24,15 +23,11 @@ const BLOCK_BYTES: usize = 4 << 10;
 const SYNCS: &str = "coracle_log_fsync_duration_seconds_count";
 const SYNC_SECONDS: &str = "coracle_log_fsync_duration_seconds_sum";
 
-/// Metrics for the count and total time of requests.
-const REQUESTS: &str = "coracle_request_duration_seconds_count";
-const REQUEST_SECONDS: &str = "coracle_request_duration_seconds_sum";
-
 /// Metric for the count of Raft entries that hold writes.
-const ENTRIES: &str = "coracle_stage_duration_seconds_count{stage=\"propose\"}";
+pub const ENTRIES: &str = "coracle_stage_duration_seconds_count{stage=\"propose\"}";
 
 /// The stages of a request, in order.
-pub const STAGES: [&str; 7] =
+const STAGES: [&str; 7] =
     ["admission", "queue", "propose", "log_sync", "replicate", "apply", "read"];
 
 /// Options of the stages benchmark.
@@ -116,7 +111,7 @@ impl PutCost {
     }
 }
 
-/// Node and client metrics over one measurement.
+/// Node metrics over one measurement.
 #[derive(Clone, Debug)]
 pub struct ClusterStats {
     /// Mean log syncs per second per node; `None` if there were none.
@@ -129,10 +124,6 @@ pub struct ClusterStats {
     pub cpu_time: Duration,
     /// Number of proposed Raft entries that hold writes.
     pub entries: f64,
-    /// Mean server time of a request, from arrival to response.
-    pub request: Duration,
-    /// Mean time that a request was queued in the client.
-    pub client_queue: Duration,
     /// Mean duration of each stage that the nodes measured.
     pub stages: Vec<(&'static str, Duration)>,
 }
@@ -179,7 +170,7 @@ pub async fn run(
         load::fill(&system, workload).await?;
         for callers in callers.iter().copied() {
             progress(&format!("{callers} callers"));
-            steps.push(step(opts, &cluster, &clients, &system, workload, shards, callers).await?);
+            steps.push(step(opts, &cluster, &system, workload, shards, callers).await?);
         }
         for client in clients {
             client.close().await;
@@ -204,7 +195,6 @@ async fn disk_row(opts: &StagesOptions, writers: usize) -> Result<Row, Failure> 
 async fn step(
     opts: &StagesOptions,
     cluster: &Cluster,
-    clients: &[Client],
     system: &System,
     workload: &Workload,
     shards: u32,
@@ -216,53 +206,34 @@ async fn step(
         LoadOptions { callers, rate: 0, warmup: Duration::ZERO, window: window / 2, batch: 1 };
     load::run(system, workload, warmup).await?;
     let counted = load::run(system, workload, LoadOptions { window, ..warmup });
-    let (counted, seen) = with_stats(cluster, clients, counted).await?;
+    let (counted, seen) = with_stats(cluster, counted).await?;
     let tally = counted.of(OpKind::Put);
     let puts = Row::new(format!("put, {callers} clients"), &tally, window);
     Ok(StepResult { shards, callers, puts, cost: seen.put_cost(tally.ok), stats: seen })
 }
 
-/// Awaits `work` and returns its result with the client and node metrics for that period.
+/// Awaits `work` and returns its result with the node metrics for that period.
 pub async fn with_stats<T>(
     cluster: &Cluster,
-    clients: &[Client],
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<(T, ClusterStats), Failure> {
-    let queued_before = queued(clients);
     let before = (cluster.metrics().await?, cluster.cpu_time(), cpu_time(None));
     let began = Instant::now();
     let done = work.await?;
     let seconds = began.elapsed().as_secs_f64();
-    let [requests, queued] = queued(clients);
-    let [requests, queued] = [requests - queued_before[0], queued - queued_before[1]];
     let used = cluster.cpu_time().saturating_sub(before.1);
     let used_here = cpu_time(None).saturating_sub(before.2);
     let metrics = cluster.metrics().await?.since(&before.0);
     let syncs = metrics.sum(SYNCS);
-    let stages = stages(&metrics);
-    let admission = stages.iter().find(|(stage, _)| *stage == STAGES[0]);
-    let admission = admission.map_or(Duration::ZERO, |(_, mean)| *mean);
-    // The request duration metric starts after admission.
-    let request = admission + mean(metrics.sum(REQUEST_SECONDS), metrics.sum(REQUESTS));
     let seen = ClusterStats {
         syncs_per_second: (syncs > 0.0).then(|| syncs / cluster.nodes() as f64 / seconds),
         sync_mean: mean(metrics.sum(SYNC_SECONDS), syncs),
         cores: [used, used_here].map(|used| used.as_secs_f64() / seconds),
         cpu_time: used,
         entries: metrics.sum(ENTRIES),
-        request,
-        client_queue: mean(queued, requests),
-        stages,
+        stages: stages(&metrics),
     };
     Ok((done, seen))
-}
-
-/// Returns the clients' total request count and total queueing time in seconds.
-fn queued(clients: &[Client]) -> [f64; 2] {
-    let stats = clients.iter().map(Client::stats);
-    stats.fold([0.0; 2], |[requests, seconds], stats| {
-        [requests + stats.requests as f64, seconds + stats.queued.as_secs_f64()]
-    })
 }
 
 fn stages(metrics: &Scrape) -> Vec<(&'static str, Duration)> {
@@ -440,8 +411,6 @@ mod tests {
                 cores: [1.5, 0.5],
                 cpu_time: Duration::from_millis(1_500),
                 entries: 600.0,
-                request: Duration::from_millis(4),
-                client_queue: Duration::ZERO,
                 stages: vec![("queue", Duration::from_millis(2))],
             },
         }

@@ -1,5 +1,5 @@
 //! Runs the rounds of a report: every cell in turn, with compared systems back to back. `testbed`
-//! starts the systems and `aims` evaluates the results.
+//! starts the systems and `report_run` publishes the results.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::limit::disk;
 use crate::limit::echo::{self, FrameOptions};
 use crate::limit::rocksdb;
 use crate::load::{self, LoadOptions, Tallies};
-use crate::report::Row;
+use crate::report::{Row, cores};
 use crate::results::Results;
 use crate::rounds::announced;
 use crate::stages::{self, ClusterStats};
@@ -28,67 +28,44 @@ const BATCH: usize = 128;
 /// outlast the measurement.
 pub const CALLERS_SCANNING: usize = 8;
 
+/// Nodes of the idle clusters.
+pub const IDLE_NODES: usize = 5;
+/// Shards of the idle clusters.
+pub const IDLE_SHARDS: [u32; 2] = [16, 64];
+
 /// Duration and repetition of the measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     /// Rounds over all cells.
     pub rounds: usize,
-    /// Rounds of `put_cost`.
-    pub cost_rounds: usize,
-    /// Measurement time per cell; half of it for YCSB and growth.
+    /// Measurement time per cell; half of it for YCSB.
     pub window: Duration,
     /// Warm-up time per cell.
     pub warmup: Duration,
-    /// Duration of the overload; zero omits it.
+    /// Duration of the overload.
     pub overload: Duration,
-    /// Measurement time for an idle cluster; zero omits it.
+    /// Measurement time for an idle cluster.
     pub idle: Duration,
-    /// Most keys on the axis of keys. Ten million take five minutes to preload.
-    pub growth_keys_max: u64,
-    /// Records of the import.
-    pub import_records: u64,
 }
 
 impl Timing {
-    /// The timing of `report --quick` and `compare`.
-    pub const QUICK: Timing = Timing {
-        rounds: 1,
-        cost_rounds: 1,
-        window: Duration::from_secs(3),
-        import_records: 100_000,
-        ..Timing::FULL
-    };
-    /// The timing of `report --short`.
-    pub const SHORT: Timing = Timing {
-        rounds: 2,
-        cost_rounds: 1,
-        window: Duration::from_millis(1_500),
-        warmup: Duration::from_millis(400),
-        overload: Duration::ZERO,
-        idle: Duration::ZERO,
-        ..Timing::FULL
-    };
+    /// The timing of `report --quick`.
+    pub const QUICK: Timing = Timing { rounds: 1, window: Duration::from_secs(3), ..Timing::FULL };
     /// The default timing.
     pub const FULL: Timing = Timing {
         rounds: 3,
-        cost_rounds: 5,
         window: Duration::from_secs(4),
         warmup: Duration::from_secs(1),
         overload: Duration::from_secs(12),
         idle: Duration::from_secs(8),
-        growth_keys_max: 1_000_000,
-        import_records: 1_000_000,
     };
     /// The timing of `report --long`.
     pub const LONG: Timing = Timing {
         rounds: 3,
-        cost_rounds: 9,
         window: Duration::from_secs(8),
         warmup: Duration::from_secs(2),
         overload: Duration::from_secs(30),
         idle: Duration::from_secs(30),
-        growth_keys_max: 10_000_000,
-        import_records: 1_000_000,
     };
 }
 
@@ -109,7 +86,7 @@ impl Suite<'_> {
     pub async fn run(&mut self) -> Result<(), Failure> {
         let idle = self.testbed.idle_cores(self.timing.warmup * 3).await;
         for (name, cores) in ["coracle", "etcd", "valkey"].iter().zip(idle) {
-            self.results.record_figure(&format!("idle neighbour/{name}"), cores);
+            (self.progress)(&format!("{name} uses {cores:.3} cores while it is idle"));
         }
         // Before any write, so that both stores hold the testbed's data in every round.
         for _ in 0..self.timing.rounds {
@@ -126,11 +103,11 @@ impl Suite<'_> {
                 self.ycsb(letter, self.opts(CALLERS)).await?;
             }
         }
-        self.without_aim().await
+        self.once().await
     }
 
-    /// Measures the cells that no aim uses, once.
-    async fn without_aim(&mut self) -> Result<(), Failure> {
+    /// Measures the cells that have only one round.
+    async fn once(&mut self) -> Result<(), Failure> {
         let (testbed, opts) = (self.testbed, self.opts(CALLERS));
         self.one_caller("one get", 100).await?;
         for (name, reads) in [("get", 100), ("put", 0)] {
@@ -165,7 +142,7 @@ impl Suite<'_> {
         Ok(self.record_row(cell, &tallies, opts))
     }
 
-    /// Runs a cell on Coracle and also records the node metrics.
+    /// Runs a cell on Coracle, and returns the node metrics.
     async fn cell_with_stats(
         &mut self,
         cell: &str,
@@ -177,10 +154,8 @@ impl Suite<'_> {
         load::run(system, workload, warmup).await?;
         let opts = LoadOptions { warmup: Duration::ZERO, ..opts };
         let work = load::run(system, workload, opts);
-        let (tallies, seen) =
-            stages::with_stats(&self.testbed.cluster, self.testbed.clients(), work).await?;
+        let (tallies, seen) = stages::with_stats(&self.testbed.cluster, work).await?;
         self.record_row(cell, &tallies, opts);
-        self.results.record_stats(cell, seen.clone());
         Ok(seen)
     }
 
@@ -220,7 +195,7 @@ impl Suite<'_> {
         let workload = testbed.workload.with_mix(Mix::reads(100), Distribution::Uniform);
         let opts = self.opts(CALLERS);
         self.cell("get/etcd", &testbed.etcd_callers, &workload, opts).await?;
-        self.cell_with_stats("get/coracle", &testbed.coracle, &workload, opts).await?;
+        self.cell("get/coracle", &testbed.coracle, &workload, opts).await?;
         self.echo(OpKind::Get, &workload).await?;
         let (window, threads) = (self.timing.window, cores());
         let rate = tokio::task::block_in_place(|| testbed.plain.gets(threads, window))?;
@@ -354,29 +329,24 @@ async fn bytes_per_second(
     Ok(bytes as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Returns the number of cores on this machine.
-pub fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
-}
-
-/// Measures five idle nodes by shard count: CPU per node and total memory.
+/// Measures idle nodes by shard count: CPU per node and total memory.
 pub async fn idle(
     opts: &TestbedOptions,
     window: Duration,
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    for shards in [16, 64] {
-        let cluster = Cluster::start(&cluster_options(opts, 5, shards)).await?;
+    for shards in IDLE_SHARDS {
+        let cluster = Cluster::start(&cluster_options(opts, IDLE_NODES, shards)).await?;
         // Let elections and leader balancing finish.
         tokio::time::sleep(window).await;
         let (began, before) = (Instant::now(), cluster.cpu_time());
         tokio::time::sleep(window).await;
         let used = cluster.cpu_time().saturating_sub(before).as_secs_f64();
-        let each = used / began.elapsed().as_secs_f64() / 5.0;
+        let each = used / began.elapsed().as_secs_f64() / IDLE_NODES as f64;
         let memory = cluster.memory_bytes() as f64 / f64::from(1 << 20);
         progress(&format!("idle, {shards} shards: {:.1} % of a core per node", each * 100.0));
-        results.record_figure(&format!("idle {shards}/cores"), each);
+        results.record_figure(&format!("idle {shards}/percent"), each * 100.0);
         results.record_figure(&format!("idle {shards}/memory"), memory);
         cluster.stop().await;
     }

@@ -161,7 +161,7 @@ impl Testbed {
 /// Returns options for a cluster with the testbed's binary and directory.
 pub fn cluster_options(opts: &TestbedOptions, nodes: usize, shards: u32) -> ClusterOptions {
     let (program, dir) = (opts.program.clone(), opts.dir.clone());
-    ClusterOptions { program, nodes, shards, dir, settings: Vec::new(), credentials: None }
+    ClusterOptions { program, nodes, shards, dir, ..ClusterOptions::default() }
 }
 
 /// Preloads every key and reports the rate.

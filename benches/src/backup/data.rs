@@ -43,19 +43,19 @@ const SCAN_BYTES_MAX: u64 = 256 << 20;
 
 /// Records whose values compress to half their size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DataSet {
-    pub(super) keys: u64,
-    pub(super) value_bytes: usize,
+pub(crate) struct DataSet {
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
 }
 
 impl DataSet {
     /// Returns the smallest data set whose keys and values have at least `bytes`.
-    pub(super) fn of_size(bytes: u64, value_bytes: usize) -> DataSet {
+    pub(crate) fn of_size(bytes: u64, value_bytes: usize) -> DataSet {
         DataSet { keys: bytes.div_ceil(KEY_BYTES + value_bytes as u64), value_bytes }
     }
 
     /// Returns the size of all keys and values.
-    pub(super) fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         self.keys * self.record_bytes()
     }
 
@@ -82,7 +82,7 @@ impl DataSet {
     }
 
     /// Fails if the disk of `dir` is too small. `option` names what decides the size.
-    pub(super) fn check_disk(self, dir: &Path, nodes: usize, option: &str) -> Result<(), Failure> {
+    pub(crate) fn check_disk(self, dir: &Path, nodes: usize, option: &str) -> Result<(), Failure> {
         let disk = rustix::fs::statvfs(dir);
         let disk =
             disk.map_err(Failure::of(format!("read the free space of {}", dir.display())))?;
@@ -99,7 +99,7 @@ impl DataSet {
     }
 
     /// Writes every record.
-    pub(super) async fn load(
+    pub(crate) async fn load(
         self,
         keyspace: &Keyspace,
         progress: &dyn Fn(&str),
@@ -130,7 +130,7 @@ impl DataSet {
     }
 
     /// Fails unless the keyspace has exactly these keys, and the right values in a sample.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         self,
         keyspace: &Keyspace,
         progress: &dyn Fn(&str),
@@ -191,7 +191,7 @@ impl DataSet {
     }
 }
 
-/// Returns a key. It sorts after those of the load that `latency` measures.
+/// Returns a key. It sorts after those of a load that is measured beside a base.
 fn key(number: u64) -> Bytes {
     workload::key(rounds::KEYS + number)
 }

@@ -1,10 +1,9 @@
 //! Defines the options of `backup`.
 
+use clap::Args;
 use clap::builder::RangedU64ValueParser;
-use clap::{Args, ValueEnum};
 use coracle_proto::limits::VALUE_BYTES_MAX;
 
-use super::harness::Site;
 use crate::rounds::RoundsOptions;
 
 const UNITS: [(&str, u64); 3] = [("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
@@ -21,9 +20,6 @@ const NODES_MAX: u64 = 9;
 /// Options of `backup`.
 #[derive(Debug, Args)]
 pub struct BackupOptions {
-    /// Run only this part [default: both]
-    #[arg(long, value_enum, value_name = "PART")]
-    pub(super) only: Option<Part>,
     /// The nodes' backup.rate
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_size)]
     pub(super) rate: u64,
@@ -31,34 +27,19 @@ pub struct BackupOptions {
     #[arg(long, default_value_t = 4_096, value_name = "BYTES")]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX as u64))]
     pub(super) value: usize,
-    /// Growth: size of all keys and values, such as 20GiB [default: 1GiB, quick: 256MiB]
+    /// Size of all keys and values, such as 20GiB [default: 1GiB, quick: 256MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) growth: Option<u64>,
-    /// Growth: number of keys, instead of a size
+    /// Number of keys, instead of a size
     #[arg(long, value_name = "K", conflicts_with = "growth")]
     #[arg(value_parser = clap::value_parser!(u64).range(10..=KEYS_MAX))]
     pub(super) keys: Option<u64>,
-    /// Growth: number of nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 1, value_name = "N")]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
     pub(super) nodes: usize,
     #[command(flatten)]
     pub(super) run: RoundsOptions,
-}
-
-impl BackupOptions {
-    pub(super) fn site(&self) -> Site {
-        Site { program: self.run.program.clone(), dir: self.run.dir.clone(), rate: self.rate }
-    }
-}
-
-/// A part of the benchmark.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-pub(super) enum Part {
-    /// Gets and puts with and without a running base
-    Latency,
-    /// A backup and a restore of a tenth of the data, and of the whole
-    Growth,
 }
 
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use super::status::mib;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
+use crate::metrics::{memory_bytes, written_bytes};
 use crate::process::Process;
 
 /// Interval between samples. A shorter peak of memory may be missed.
@@ -20,19 +21,20 @@ const SATURATED: f64 = 0.8;
 
 /// What the servers together, or the command, used.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Consumption {
-    pub(super) cpu_seconds: f64,
+pub(crate) struct Consumption {
+    pub(crate) cpu_seconds: f64,
     /// Peak of resident memory without file mappings.
     pub(super) memory_bytes: u64,
+    /// Counted only for the servers.
     pub(super) written_bytes: u64,
 }
 
 /// What was used from a command's start to its end.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
-    pub(super) seconds: f64,
-    pub(super) servers: Consumption,
-    pub(super) command: Consumption,
+pub(crate) struct Usage {
+    pub(crate) seconds: f64,
+    pub(crate) servers: Consumption,
+    pub(crate) command: Consumption,
     /// Cores that any process kept busy, and the number of cores.
     pub(super) busy_cores: f64,
     pub(super) cores: f64,
@@ -57,13 +59,12 @@ impl Usage {
         dir: &Path,
     ) -> Result<Usage, Failure> {
         let (began, machine, disk) = (Instant::now(), MachineTicks::read(), disk_busy_ms(dir));
-        let (cpu, written) = (cluster.cpu_time(), cluster.written_bytes());
+        let (cpu, written) = (cluster.cpu_time(), cluster.total(written_bytes));
         let (mut servers, mut command) = (Consumption::default(), Consumption::default());
         loop {
             // An ended process keeps its CPU time until `has_succeeded` collects it.
             command.cpu_seconds = command.cpu_seconds.max(process.cpu_time().as_secs_f64());
-            command.memory_bytes = command.memory_bytes.max(process.memory_bytes());
-            command.written_bytes = command.written_bytes.max(process.written_bytes());
+            command.memory_bytes = command.memory_bytes.max(process.id().map_or(0, memory_bytes));
             servers.memory_bytes = servers.memory_bytes.max(cluster.memory_bytes());
             if process.has_succeeded()? {
                 break;
@@ -72,7 +73,7 @@ impl Usage {
         }
         let (seconds, now) = (began.elapsed().as_secs_f64(), MachineTicks::read());
         servers.cpu_seconds = cluster.cpu_time().saturating_sub(cpu).as_secs_f64();
-        servers.written_bytes = cluster.written_bytes().saturating_sub(written);
+        servers.written_bytes = cluster.total(written_bytes).saturating_sub(written);
         let busy_share = (now.busy - machine.busy) / (now.all - machine.all).max(1.0);
         let disk_ms = disk_busy_ms(dir).zip(disk).map(|(now, before)| now - before);
         let disk_share = disk_ms.map(|ms| ms / 1e3 / seconds);

@@ -72,9 +72,8 @@ impl Programs {
         let manifest: Value = serde_json::from_str(&read("package.json")).unwrap_or_default();
         let ioredis = manifest["dependencies"]["ioredis"].as_str().unwrap_or("unknown");
         let [python, node] = ["python3", "node"].map(|name| version(Path::new(name)));
-        let redis = Redis::version();
-        let redis = redis.split(' ').find_map(|word| word.strip_prefix("v=")).unwrap_or("unknown");
-        format!("{python} with {pins}; Node.js {node} with ioredis {ioredis}; Redis {redis}")
+        let redis = Redis::number();
+        format!("{python} with {pins}; Node.js {node} with ioredis {ioredis}; Valkey {redis}")
     }
 
     /// Runs a load in a new process, against the server at `address`.

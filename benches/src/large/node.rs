@@ -4,15 +4,15 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_client::Client;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::{RECORD_BYTES, VALUE_BYTES};
 use crate::answer_check::{self, AnswerChecker};
 use crate::binding::Binding;
-use crate::cluster::{Cluster, ClusterOptions, connect_as};
+use crate::cluster::{Cluster, ClusterOptions};
 use crate::failure::Failure;
 use crate::load::put_with_retry;
+use crate::metrics::{disk_read_bytes, output_bytes};
 use crate::report::Row;
 use crate::suite::CALLERS;
 use crate::tally::Tally;
@@ -20,7 +20,7 @@ use crate::testbed::scan;
 use crate::workload::{Distribution, Generator, Mix, Workload, key};
 
 /// Callers of the gets.
-pub(super) const READERS: usize = 64;
+const READERS: usize = 64;
 
 /// Seconds between two lines of progress.
 const PROGRESS_SECONDS: usize = 10;
@@ -32,10 +32,9 @@ const IDLE_BYTES_MAX: u64 = 8 << 20;
 const IDLE_TIME: Duration = Duration::from_secs(2);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(1_800);
 
-/// A cluster of one node, with a client.
+/// A cluster of one node.
 pub(super) struct Node<'a> {
     pub(super) cluster: Cluster,
-    client: Client,
     keys: u64,
     progress: &'a dyn Fn(&str),
 }
@@ -68,8 +67,7 @@ impl<'a> Node<'a> {
         progress: &'a dyn Fn(&str),
     ) -> Result<Node<'a>, Failure> {
         let cluster = Cluster::start(opts).await?;
-        let client = connect_as(&cluster.addresses(), None)?;
-        Ok(Node { cluster, client, keys: 0, progress })
+        Ok(Node { cluster, keys: 0, progress })
     }
 
     fn generator(&self, seed: u64) -> Result<Generator, Failure> {
@@ -78,7 +76,7 @@ impl<'a> Node<'a> {
     }
 
     fn binding(&self) -> Binding {
-        Binding::Coracle(self.client.keyspace("default"))
+        Binding::Coracle(self.cluster.client().keyspace("default"))
     }
 
     /// Adds keys until there are `keys`, and waits for the compactions that this causes.
@@ -92,9 +90,9 @@ impl<'a> Node<'a> {
         (self.progress)("waiting for compactions");
         let began = Instant::now();
         while began.elapsed() < IDLE_WAIT_MAX {
-            let before = self.cluster.output_bytes();
+            let before = self.cluster.total(output_bytes);
             tokio::time::sleep(IDLE_TIME).await;
-            if self.cluster.output_bytes().saturating_sub(before) < IDLE_BYTES_MAX {
+            if self.cluster.total(output_bytes).saturating_sub(before) < IDLE_BYTES_MAX {
                 return Ok(());
             }
         }
@@ -177,10 +175,10 @@ impl<'a> Node<'a> {
         let mut choices = self.generator(3)?;
         self.read(&mut choices, window / 2, absent).await?;
         let (began, before) = (Instant::now(), self.cluster.cpu_time());
-        let read_before = self.cluster.disk_read_bytes();
+        let read_before = self.cluster.total(disk_read_bytes);
         let tally = self.read(&mut choices, window, absent).await?;
         let used = self.cluster.cpu_time().saturating_sub(before);
-        let read = self.cluster.disk_read_bytes().saturating_sub(read_before);
+        let read = self.cluster.total(disk_read_bytes).saturating_sub(read_before);
         Ok(Gets {
             row: Row::new("get", &tally, began.elapsed()),
             micros: used.as_secs_f64() * 1e6 / tally.ok as f64,
@@ -221,7 +219,7 @@ impl<'a> Node<'a> {
     /// Scans all keys once, and returns the bytes per second.
     pub(super) async fn scan(&self) -> Result<f64, Failure> {
         let began = Instant::now();
-        let (keys, bytes) = scan(&self.client).await?;
+        let (keys, bytes) = scan(self.cluster.client()).await?;
         match keys == self.keys {
             true => Ok(bytes as f64 / began.elapsed().as_secs_f64()),
             false => Err(Failure::new(format!("a scan found {keys} of {} keys", self.keys))),
@@ -229,7 +227,6 @@ impl<'a> Node<'a> {
     }
 
     pub(super) async fn stop(self) {
-        self.client.close().await;
         self.cluster.stop().await;
     }
 }

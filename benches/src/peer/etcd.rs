@@ -30,11 +30,7 @@ pub struct Etcd {
 impl Etcd {
     /// Starts a cluster and waits until it accepts writes.
     pub async fn start(dir: &Path) -> Result<Etcd, Failure> {
-        Etcd::start_program(&find("etcd")?, dir).await
-    }
-
-    /// Starts a cluster of this binary instead of that of `deploy/tool`.
-    pub async fn start_program(program: &Path, dir: &Path) -> Result<Etcd, Failure> {
+        let program = find("etcd")?;
         let dir = tempfile::Builder::new().prefix("coracle-bench-etcd-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
         let ports = (1..=NODES).map(|node| {
@@ -59,7 +55,7 @@ impl Etcd {
                 "--logger=zap".to_owned(),
                 "--log-level=error".to_owned(),
             ];
-            Process::start(program, &args, dir.path().join(format!("n{at}.log")))
+            Process::start(&program, &args, dir.path().join(format!("n{at}.log")))
         };
         let mut nodes = ports.iter().enumerate().map(start).collect::<Result<Vec<_>, _>>()?;
         let addresses: Vec<SocketAddr> = ports.iter().map(|(client, _)| *client).collect();

@@ -52,6 +52,12 @@ impl Redis {
         find("valkey-server").map_or("none".to_owned(), |program| version(&program))
     }
 
+    /// Returns only the number of the version.
+    pub fn number() -> String {
+        let version = Redis::version();
+        version.split(' ').find_map(|word| word.strip_prefix("v=")).unwrap_or("unknown").to_owned()
+    }
+
     /// Returns the server's address.
     pub fn address(&self) -> SocketAddr {
         self.address

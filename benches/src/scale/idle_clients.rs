@@ -7,10 +7,11 @@ use coracle_client::Client;
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::Findings;
 use crate::cluster::{Cluster, ClusterOptions, connect_as};
 use crate::failure::Failure;
+use crate::page::{self, NONE};
 use crate::process::{Process, START_DEADLINE};
+use crate::report;
 
 /// Clients in one process, so that their connections fit a usual limit on file handles.
 const PER_PROCESS: usize = 2_500;
@@ -25,10 +26,6 @@ const SETTLE: Duration = Duration::from_secs(3);
 /// Time from the last call of the idle clients to the kill. A client counts as idle after 2 s, and
 /// only then waits before it reconnects. Each client pings once in this time.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// Most memory of a node for one client.
-const KIB_MAX: f64 = 100.0;
-/// Difference between failovers that chance explains: the range of the election timeout.
-const FAILOVER_SLACK: Duration = Duration::from_millis(250);
 
 /// Options of a process that holds idle clients.
 #[derive(Clone, Debug, clap::Args)]
@@ -57,7 +54,6 @@ impl IdleOptions {
 
 /// The figures of one cluster.
 struct Measured {
-    connections: usize,
     kib_per_connection: f64,
     /// Cores that a node uses on average.
     cores: f64,
@@ -68,43 +64,34 @@ struct Measured {
     failed: usize,
 }
 
-/// Measures clusters with and without idle clients in turn.
+/// Measures clusters with and without idle clients in turn, and returns their table.
 pub(super) async fn run(
     opts: &ClusterOptions,
-    is_quick: bool,
+    clients: usize,
+    rounds: usize,
     progress: &dyn Fn(&str),
-) -> Result<Findings, Failure> {
-    let (clients, rounds) = if is_quick { (1_000, 1) } else { (10_000, 3) };
+) -> Result<String, Failure> {
     let (mut without, mut with) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         without.push(measure(opts, 0, progress).await?);
         with.push(measure(opts, clients, progress).await?);
     }
-    let most = |all: &[Measured], of: fn(&Measured) -> f64| all.iter().map(of).fold(0.0, f64::max);
-    let text = format!(
-        "Each client makes one call and then only watches the shard map. The {clients} clients \
-         hold {} connections to three nodes. A node uses {:.0} % of a core to answer their pings, \
-         and {:.0} % without them. The clients themselves use {:.0} % of a core, and compete with \
-         the nodes for the same machine. A failover lasts from the kill of a node until every \
-         shard has taken a write. The times are medians of {rounds}; the other figures are the \
-         highest.\n",
-        most(&with, |it| it.connections as f64),
-        100.0 * most(&with, |it| it.cores),
-        100.0 * most(&without, |it| it.cores),
-        100.0 * most(&with, |it| it.client_cores),
-    );
-    let failed: usize = without.iter().chain(&with).map(|it| it.failed).sum();
-    let kib = most(&with, |it| it.kib_per_connection);
-    let [without, with] =
-        [without, with].map(|all| median(all.iter().map(|it| it.failover).collect()));
-    let memory = format!("memory of a node for a connected client: {kib:.0} KiB");
-    let failover = format!("failover: {with:.2?} with the clients, {without:.2?} without");
-    let aims = vec![
-        (memory, format!("at most {KIB_MAX} KiB"), kib <= KIB_MAX),
-        (failover, format!("at most {FAILOVER_SLACK:?} longer"), with <= without + FAILOVER_SLACK),
-        (format!("failed writes: {failed}"), "none".to_owned(), failed == 0),
-    ];
-    Ok(Findings { text, aims })
+    let rows = [(0, without), (clients, with)].map(|(count, all)| {
+        let most = |of: fn(&Measured) -> f64| all.iter().map(of).fold(0.0, f64::max);
+        let of_clients =
+            |figure: f64| if count == 0 { NONE.to_owned() } else { format!("{figure:.0}") };
+        vec![
+            count.to_string(),
+            format!("{:.0}", 100.0 * most(|it| it.cores)),
+            of_clients(100.0 * most(|it| it.client_cores)),
+            of_clients(most(|it| it.kib_per_connection)),
+            report::duration(median(all.iter().map(|it| it.failover).collect())),
+            all.iter().map(|it| it.failed).sum::<usize>().to_string(),
+        ]
+    });
+    let heading =
+        ["clients", "node, %", "clients, %", "KiB per connection", "failover", "failed writes"];
+    Ok(page::table(&heading, 0, &rows))
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {
@@ -139,7 +126,7 @@ async fn measure(
     let connections = open_files(&cluster).saturating_sub(before.1).max(1);
     let kib = cluster.memory_bytes().saturating_sub(before.0) as f64 / 1024.0;
     let began = Instant::now();
-    cluster.kill(1).await;
+    cluster.kill(1)?;
     let failed = write_everywhere(&probe).await?;
     let failover = began.elapsed();
     progress(&format!("{count} clients, {connections} connections: failover in {failover:.2?}"));
@@ -148,7 +135,7 @@ async fn measure(
     }
     cluster.stop().await;
     let (kib_per_connection, cores) = (kib / connections as f64, cores / opts.nodes as f64);
-    Ok(Measured { connections, kib_per_connection, cores, client_cores, failover, failed })
+    Ok(Measured { kib_per_connection, cores, client_cores, failover, failed })
 }
 
 /// Starts a process with `count` idle clients, and waits until they are connected. In this

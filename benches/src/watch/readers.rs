@@ -12,8 +12,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
+use crate::peer::etcd::Etcd;
 use crate::peer::etcd_api::{Kv, WatchRequest, WatchResponse};
+
+/// Connections that the watches of a system share. A multiple of the three nodes.
+const CONNECTIONS: usize = 12;
 
 /// Watches that open at the same time; few enough for a node to admit them all.
 const OPENING_MAX: usize = 64;
@@ -25,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 
 /// The connections to a system, which its watches use in turn.
-pub(super) enum Source {
+pub(crate) enum Source {
     Coracle(Vec<Client>),
     Etcd(Vec<Kv>),
 }
@@ -34,7 +39,7 @@ pub(super) enum Source {
 type Counts = BoxStream<'static, Result<u64, String>>;
 
 /// Open watches. Dropping it closes them.
-pub(super) struct Readers {
+pub(crate) struct Readers {
     /// A task ends only with its watch, and returns the reason.
     tasks: JoinSet<String>,
     /// Changes received by each watch.
@@ -44,8 +49,18 @@ pub(super) struct Readers {
 }
 
 impl Source {
+    /// Creates clients for watches, apart from the writers'.
+    pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Source, Failure> {
+        connect(&cluster.addresses(), CONNECTIONS).map(Source::Coracle)
+    }
+
+    /// Opens such connections to etcd.
+    pub(crate) fn of_etcd(etcd: &Etcd) -> Result<Source, Failure> {
+        etcd.connect(CONNECTIONS).map(Source::Etcd)
+    }
+
     /// Opens one watch per prefix, and waits until all are open.
-    pub(super) async fn open(&self, prefixes: Vec<Bytes>) -> Result<Readers, Failure> {
+    pub(crate) async fn open(&self, prefixes: Vec<Bytes>) -> Result<Readers, Failure> {
         let opening = prefixes.into_iter().enumerate().map(|(at, prefix)| async move {
             let opened = timeout(PATIENCE, self.open_one(at, prefix)).await;
             opened.map_err(|elapsed| elapsed.to_string())?
@@ -95,7 +110,7 @@ impl Readers {
     }
 
     /// Returns the changes that all watches together have received. Fails if one has ended.
-    pub(super) fn changes(&mut self) -> Result<u64, Failure> {
+    pub(crate) fn changes(&mut self) -> Result<u64, Failure> {
         if let Some(ended) = self.tasks.try_join_next() {
             let reason = ended.map_err(Failure::of("read a watch"))?;
             return Err(Failure::new(format!("a watch ended: {reason}")));
@@ -104,7 +119,7 @@ impl Readers {
     }
 
     /// Waits until the watches together have received `wanted` changes, and returns their number.
-    pub(super) async fn wait_for(&mut self, wanted: u64) -> Result<u64, Failure> {
+    pub(crate) async fn wait_for(&mut self, wanted: u64) -> Result<u64, Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let changes = self.changes()?;
@@ -121,7 +136,7 @@ impl Readers {
 
     /// Waits for one change on every watch, and returns the times of their arrival. Call it after
     /// every write.
-    pub(super) async fn arrivals(&mut self) -> Result<Vec<Instant>, Failure> {
+    pub(crate) async fn arrivals(&mut self) -> Result<Vec<Instant>, Failure> {
         let (mut times, wanted) = (Vec::new(), self.counts.len());
         while times.len() < wanted {
             let Ok(Some(time)) = timeout(PATIENCE, self.arrivals.recv()).await else {
@@ -135,7 +150,7 @@ impl Readers {
     }
 
     /// Closes the watches.
-    pub(super) async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         self.tasks.shutdown().await;
     }
 }

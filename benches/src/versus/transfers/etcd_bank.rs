@@ -1,42 +1,24 @@
 //! Runs the transfers on etcd: one `Txn` reads both accounts, and another writes them if their
 //! revisions are unchanged. A refused transfer starts over at once, as in etcd's own library.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::{
-    CONNECTIONS, OPENED_TOGETHER, account, balance, draw_changes, load_name, loads, measure,
-};
+use super::{account, balance, draw_changes};
 use crate::failure::Failure;
-use crate::peer::etcd::Etcd;
 use crate::peer::etcd_api::{Compare, Kv, Op, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::report::Row;
 
 /// Time after which a transfer gives up; the default of Coracle's client.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Opens the accounts, and measures [`loads`].
-pub(super) async fn transfers(
-    etcd: &Etcd,
-    accounts: usize,
-    window: Duration,
-) -> Result<Vec<Row>, Failure> {
-    let mut clients = etcd.connect(CONNECTIONS)?;
-    for first in (0..accounts).step_by(OPENED_TOGETHER) {
-        let success =
-            (first..accounts.min(first + OPENED_TOGETHER)).map(|number| put(number, 0)).collect();
-        let opened = clients[0].txn(TxnRequest { compare: Vec::new(), success }).await;
-        opened.map_err(Failure::of("open etcd's accounts"))?;
-    }
-    let mut rows = Vec::new();
-    for (accounts, callers) in loads(accounts) {
-        let clients = clients.clone();
-        let call = move |caller: usize| transfer(clients[caller % clients.len()].clone(), accounts);
-        rows.push(measure(load_name("etcd", accounts, callers), callers, window, call).await?);
-    }
-    Ok(rows)
+/// Opens accounts in one `Txn`.
+pub(super) async fn open(mut kv: Kv, numbers: Range<usize>) -> Result<(), Failure> {
+    let success = numbers.map(|number| put(number, 0)).collect();
+    let opened = kv.txn(TxnRequest { compare: Vec::new(), success }).await;
+    opened.map(drop).map_err(Failure::of("open etcd's accounts"))
 }
 
-async fn transfer(mut kv: Kv, accounts: usize) -> Result<(), String> {
+pub(super) async fn transfer(mut kv: Kv, accounts: usize) -> Result<(), String> {
     let (changes, began) = (draw_changes(accounts), Instant::now());
     while began.elapsed() < TIMEOUT {
         let success = vec![get(changes[0].0), get(changes[1].0)];

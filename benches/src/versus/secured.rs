@@ -1,4 +1,4 @@
-//! Creates the certificates and the access policy of the security benchmarks.
+//! Creates the certificates and the access policy of secured variants.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,10 +9,13 @@ use coracle_proto::reason::Reason;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use crate::cluster::temporary_dir;
 use crate::failure::Failure;
+use crate::rounds::KEYSPACE;
 
-/// The keyspace of all loads.
-pub const KEYSPACE: &str = "default";
+/// Names of the certificates and limits of the measured principal, and of its greedy neighbour.
+pub(super) const QUIET: &str = "quiet";
+pub(super) const GREEDY: &str = "greedy";
 
 /// The prefix of all keys of a workload.
 const PREFIX: &str = "key/";
@@ -21,23 +24,21 @@ const PREFIX: &str = "key/";
 const OTHER_GRANTS: usize = 100;
 
 /// Operations per second of a limit that is charged, but that no load reaches.
-pub const NEVER_REACHED: u64 = 1_000_000_000_000;
+pub(super) const NEVER_REACHED: u64 = 1_000_000_000_000;
 
 /// A CA with certificates in a temporary directory, which is removed on drop.
-pub struct Certificates {
+pub(super) struct Certificates {
     dir: TempDir,
 }
 
 impl Certificates {
     /// Runs `coracle cert` for the nodes and for each of `clients`, below `parent`.
-    pub async fn create(
+    pub(super) async fn create(
         program: &Path,
         parent: &Path,
         clients: &[&str],
     ) -> Result<Certificates, Failure> {
-        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(parent);
-        let dir =
-            dir.map_err(Failure::of(format!("create a directory in {}", parent.display())))?;
+        let dir = temporary_dir(parent)?;
         let clients = clients.iter().map(|name| ["client", name]);
         for args in std::iter::once(["new", "127.0.0.1"]).chain(clients) {
             let mut command = Command::new(program);
@@ -53,18 +54,18 @@ impl Certificates {
     }
 
     /// Returns the credentials file of the nodes.
-    pub fn node(&self) -> PathBuf {
+    pub(super) fn node(&self) -> PathBuf {
         self.dir.path().join("node.pem")
     }
 
     /// Returns the credentials file of a client.
-    pub fn client(&self, name: &str) -> PathBuf {
+    pub(super) fn client(&self, name: &str) -> PathBuf {
         self.dir.path().join(format!("{name}.pem"))
     }
 }
 
 /// Returns grants to other principals, followed by those that let `principal` run a workload.
-pub fn grants(principal: &str) -> Vec<Grant> {
+fn grants(principal: &str) -> Vec<Grant> {
     let other = |number| {
         let grant = Grant::new(format!("cert:other-{number}"), Role::Read, KEYSPACE);
         grant.with_prefix(format!("other-{number}/"))
@@ -74,14 +75,14 @@ pub fn grants(principal: &str) -> Vec<Grant> {
 }
 
 /// Adds the [`grants`] for `principal`, and enforces them.
-pub async fn enforce(admin: &Client, principal: &str) -> Result<(), Failure> {
+pub(super) async fn enforce(admin: &Client, principal: &str) -> Result<(), Failure> {
     let access = admin.admin().access();
     on_all_nodes("add grants", access.grant(&grants(principal)).await)?;
     on_all_nodes("enforce the grants", access.set_mode(Mode::Enforced).await)
 }
 
 /// Sets the limit `name` on the operations per second of a principal; `None` removes it.
-pub async fn set_limit(
+pub(super) async fn set_limit(
     admin: &Client,
     name: &str,
     principal: &str,
@@ -110,7 +111,7 @@ fn on_all_nodes(
 
 /// Fails unless the cluster refuses `client` a key outside its grants. Otherwise a benchmark could
 /// measure a policy that is not in force.
-pub async fn check_enforced(client: Client) -> Result<(), Failure> {
+pub(super) async fn check_enforced(client: Client) -> Result<(), Failure> {
     let read = client.get("not granted").await;
     client.close().await;
     let refusals = [Reason::NotAllowed, Reason::Unauthenticated].map(|it| Some(it.as_str()));

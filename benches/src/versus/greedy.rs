@@ -1,5 +1,5 @@
-//! Runs the greedy principal's closed loop in a child process, which can have a lower priority than
-//! the nodes and the quiet principal.
+//! Runs the greedy principal's closed loop in a child process, which has idle priority. The result
+//! then shows the fairness of the nodes instead of that of the kernel.
 //!
 //! The child prints [`READY`] when its load starts. When it ends, it prints its successful
 //! operations per second and its number of failed ones.
@@ -19,12 +19,11 @@ use crate::cluster::connect_as;
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::process::START_DEADLINE;
-use crate::rounds;
-use crate::secured::KEYSPACE;
+use crate::rounds::{self, KEYSPACE};
 use crate::workload::{Mix, key};
 
 /// Number of callers: one full pipeline, and well above what fair queueing lets run at a time.
-pub(super) const CALLERS: usize = 1_024;
+const CALLERS: usize = 1_024;
 
 /// The child's first line.
 const READY: &str = "ready";
@@ -38,9 +37,6 @@ pub struct GreedyOptions {
     /// Credentials file
     #[arg(long)]
     pub(super) credentials: PathBuf,
-    /// Percentage of operations that are reads
-    #[arg(long)]
-    pub(super) reads: u32,
     /// Warm-up time
     #[arg(long)]
     pub(super) warmup_ms: u64,
@@ -50,11 +46,10 @@ pub struct GreedyOptions {
 }
 
 impl GreedyOptions {
-    fn arguments(&self) -> [String; 5] {
+    fn arguments(&self) -> [String; 4] {
         [
             format!("--endpoints={}", self.endpoints.join(",")),
             format!("--credentials={}", self.credentials.display()),
-            format!("--reads={}", self.reads),
             format!("--warmup-ms={}", self.warmup_ms),
             format!("--window-ms={}", self.window_ms),
         ]
@@ -65,8 +60,7 @@ impl GreedyOptions {
         let client = connect_as(&self.endpoints, Some(&self.credentials))?;
         client.get(key(0)).await.map_err(Failure::of("connect as the greedy principal"))?;
         // Inserts never touch the quiet principal's keys, so its responses remain checkable.
-        let mix = Mix([self.reads, 0, 100_u32.saturating_sub(self.reads), 0, 0]);
-        let workload = rounds::workload(mix)?;
+        let workload = rounds::workload(Mix([50, 0, 50, 0, 0]))?;
         // This process does not know the quiet principal's writes.
         let system = System::from_clients(&[client], KEYSPACE, Arc::new(AnswerChecker::new(0)));
         let [warmup, window] = [self.warmup_ms, self.window_ms].map(Duration::from_millis);
@@ -90,12 +84,12 @@ pub(super) struct Greedy {
 }
 
 impl Greedy {
-    /// Starts the child and waits until its load starts. With `is_idle`, every other process takes
-    /// the CPU from it immediately.
-    pub(super) async fn start(opts: &GreedyOptions, is_idle: bool) -> Result<Greedy, Failure> {
+    /// Starts the child and waits until its load starts. Every other process takes the CPU from it
+    /// immediately.
+    pub(super) async fn start(opts: &GreedyOptions) -> Result<Greedy, Failure> {
         let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
         let mut command = Command::new("chrt");
-        command.args([if is_idle { "--idle" } else { "--other" }, "0"]);
+        command.args(["--idle", "0"]);
         command.arg(this).arg("greedy").args(opts.arguments());
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn();
         let mut child = child.map_err(Failure::of("start chrt, which is part of util-linux"))?;
@@ -144,7 +138,6 @@ mod tests {
         let opts = GreedyOptions {
             endpoints: vec!["a:1".to_owned(), "b:2".to_owned()],
             credentials: "a b.pem".into(),
-            reads: 1,
             warmup_ms: 2,
             window_ms: 3,
         };

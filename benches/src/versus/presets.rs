@@ -1,0 +1,267 @@
+//! Lists the published comparisons. Each fills the table of its own name.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+
+use super::beside::{BEHIND, GREEDY_RATE, UPLOADED};
+use super::comparison::Column::{self, AgainstEtcd, Change, Median};
+use super::comparison::{CLIENT, Comparison, GETS_P99, PER_ENTRY, PUTS_P99, RATE, SERVERS, Turns};
+use super::secured::NEVER_REACHED;
+use super::variant::{Beside, Feature, Variant};
+use super::work::{ACCOUNTS, Calls, RECORDS, Work};
+use crate::cluster::ClusterOptions;
+use crate::suite::CALLERS;
+use crate::testbed::SHARDS;
+
+/// Length of an interleaved turn: shorter than most bursts of noise, and several times the latency
+/// of a put.
+const SHORT_TURN: Duration = Duration::from_millis(250);
+
+/// A turn beside other work. The warm-up outlasts the burst that a new rate limit allows.
+const SHARED_WARMUP: Duration = Duration::from_millis(1_200);
+const SHARED_WINDOW: Duration = Duration::from_secs(4);
+
+/// Accounts of the contended transfers.
+const FEW_ACCOUNTS: usize = 10;
+
+/// The greedy principal's rate limit: about a tenth of what it reaches on two cores without one.
+const GREEDY_LIMIT: u64 = 4_000;
+
+/// A published comparison.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Preset {
+    /// Processor time per operation, by load and number of shards
+    Cpu,
+    /// Rates by number of shards and size of values
+    Shapes,
+    /// Transfers on 3 and 16 shards, beside etcd
+    Transfers,
+    /// An import and a restore of a million small records
+    Import,
+    /// The cost of access control and of TLS
+    Security,
+    /// A quiet principal beside a greedy one
+    Tenants,
+    /// The cost of the change log to puts that nobody watches
+    ChangeLog,
+    /// The cost of one watch of all keys
+    Watch,
+    /// The cost of tracing 1 % of the requests
+    Tracing,
+    /// The cost of a continuous backup
+    ContinuousBackup,
+    /// Latency while a base uploads
+    Base,
+}
+
+/// The comparisons of a preset, and the columns of its table.
+type Plan = (Vec<Comparison>, Vec<Column>);
+
+impl Preset {
+    /// Returns the default number of rounds. A p99, or a cost near zero, needs more than a rate.
+    pub(super) fn rounds(self) -> usize {
+        match self {
+            Preset::Security | Preset::Tenants | Preset::Base => 5,
+            _ => 3,
+        }
+    }
+
+    /// Plans the comparisons for the program and the disk of `nodes`.
+    pub(super) fn plan(self, nodes: &ClusterOptions) -> Plan {
+        let nodes = &ClusterOptions { shards: SHARDS, ..nodes.clone() };
+        match self {
+            Preset::Cpu => cpu(nodes),
+            Preset::Shapes => shapes(nodes),
+            Preset::Transfers => transfers(nodes),
+            Preset::Import => import(nodes),
+            Preset::Security => security(nodes),
+            Preset::Tenants => tenants(nodes),
+            Preset::ChangeLog => change_log(nodes),
+            Preset::Watch => watch(nodes),
+            Preset::Tracing => tracing(nodes),
+            Preset::ContinuousBackup => continuous_backup(nodes),
+            Preset::Base => base(nodes),
+        }
+    }
+}
+
+fn cpu(nodes: &ClusterOptions) -> Plan {
+    let (gets, puts) = (Calls::reads(100), Calls::reads(0));
+    let half = Calls { is_half_peak: true, ..puts };
+    let loads = [
+        ("gets", gets, SHARDS),
+        ("puts", puts, SHARDS),
+        ("puts", puts, 64),
+        ("half load", half, SHARDS),
+        ("half load", half, 64),
+    ];
+    let comparisons = loads.map(|(name, calls, count)| {
+        Comparison::new(name, Work::Calls(calls), vec![shards(nodes, count)])
+    });
+    (comparisons.into(), vec![Median(SERVERS), Median(PER_ENTRY)])
+}
+
+fn shapes(nodes: &ClusterOptions) -> Plan {
+    let mut comparisons = Vec::new();
+    for (name, reads) in [("puts", 0), ("gets", 100)] {
+        let variants = [1, 16, 64].map(|count| shards(nodes, count));
+        comparisons.push(Comparison::new(name, Work::Calls(Calls::reads(reads)), variants.into()));
+        for (size, value_bytes, callers) in
+            [("4 KiB", 4 << 10, CALLERS), ("64 KiB", 64 << 10, 64), ("1 MiB", 1 << 20, 64)]
+        {
+            let work = Work::Calls(Calls { value_bytes, callers, ..Calls::reads(reads) });
+            comparisons.push(Comparison::new(name, work, vec![Variant::new(size, nodes.clone())]));
+        }
+    }
+    (comparisons, vec![Median(RATE)])
+}
+
+fn transfers(nodes: &ClusterOptions) -> Plan {
+    let loads = [
+        ("spread", ACCOUNTS, CALLERS),
+        ("contended", FEW_ACCOUNTS, CALLERS),
+        ("lone", FEW_ACCOUNTS, 1),
+    ];
+    let comparisons = loads.map(|(name, accounts, callers)| {
+        let variants = vec![Variant::etcd(nodes), shards(nodes, SHARDS), shards(nodes, 16)];
+        Comparison::new(name, Work::Transfers { accounts, callers }, variants)
+    });
+    (comparisons.into(), vec![Median(RATE), AgainstEtcd])
+}
+
+fn import(nodes: &ClusterOptions) -> Plan {
+    let comparisons = [("import", Work::Import(RECORDS)), ("restore", Work::Restore(RECORDS))]
+        .map(|(name, work)| Comparison::new(name, work, vec![shards(nodes, SHARDS)]));
+    (comparisons.into(), vec![Median(RATE)])
+}
+
+fn security(nodes: &ClusterOptions) -> Plan {
+    let node = ClusterOptions { nodes: 1, ..nodes.clone() };
+    let variants = [("plain", Feature::Plain), ("policy", Feature::Policy), ("TLS", Feature::Tls)];
+    let comparisons = [("gets", 100), ("puts", 0)]
+        .map(|(name, reads)| interleaved(name, Calls::reads(reads), &node, &variants, 5));
+    (comparisons.into(), vec![Change(SERVERS), Change(CLIENT)])
+}
+
+fn change_log(nodes: &ClusterOptions) -> Plan {
+    let variants = [("no log", Feature::ChangeLog(false)), ("log", Feature::ChangeLog(true))];
+    let comparisons = [SHARDS, 64].map(|count| {
+        let Variant { name, nodes, .. } = shards(nodes, count);
+        // So long that a flush more or less counts for little.
+        interleaved(&format!("puts, {name}"), Calls::reads(0), &nodes, &variants, 20)
+    });
+    (comparisons.into(), vec![Median(RATE), Change(RATE), Median(SERVERS), Change(SERVERS)])
+}
+
+fn tracing(nodes: &ClusterOptions) -> Plan {
+    let variants = [("off", Feature::Plain), ("1 %", Feature::Tracing)];
+    let comparisons = [("gets", 100), ("puts", 0)]
+        .map(|(name, reads)| interleaved(name, Calls::reads(reads), nodes, &variants, 10));
+    (comparisons.into(), vec![Median(RATE), Change(RATE), Median(SERVERS), Change(SERVERS)])
+}
+
+fn continuous_backup(nodes: &ClusterOptions) -> Plan {
+    let variants = [("no backup", Feature::Plain), ("continuous", Feature::ContinuousBackup)];
+    let half = Calls { is_half_peak: true, ..Calls::reads(0) };
+    let mut comparison = interleaved("half load", half, nodes, &variants, 16);
+    // Long enough for several deltas.
+    comparison.turns = Turns::Interleaved(Duration::from_secs(8));
+    (vec![comparison], vec![Median(SERVERS), Change(SERVERS)])
+}
+
+fn watch(nodes: &ClusterOptions) -> Plan {
+    let variants = [("unwatched", Beside::Nothing), ("watched", Beside::Watch)];
+    let mut comparison = shared("puts", Calls::reads(0), nodes, Feature::Plain, &variants);
+    comparison.window = Duration::from_secs(10);
+    (vec![comparison], vec![Change(RATE), Change(SERVERS), Median(BEHIND)])
+}
+
+fn tenants(nodes: &ClusterOptions) -> Plan {
+    let variants = [
+        ("alone", Beside::Nothing),
+        ("rate limit", Beside::Greedy(Some(GREEDY_LIMIT))),
+        ("fair queueing", Beside::Greedy(Some(NEVER_REACHED))),
+        ("no limits", Beside::Greedy(None)),
+    ];
+    let comparison = shared("quiet", light_load(500), nodes, Feature::Tenants, &variants);
+    (vec![comparison], vec![Median(GETS_P99), Median(PUTS_P99), Median(GREEDY_RATE)])
+}
+
+fn base(nodes: &ClusterOptions) -> Plan {
+    let variants = [("no base", Beside::Nothing), ("base", Beside::Base)];
+    let comparisons = [4_u64, 64].map(|mib| {
+        let data = Feature::Data { rate: mib << 20, turn: SHARED_WARMUP + SHARED_WINDOW };
+        shared(&format!("{mib} MiB/s"), light_load(1_000), nodes, data, &variants)
+    });
+    (comparisons.into(), vec![Median(GETS_P99), Median(PUTS_P99), Median(UPLOADED)])
+}
+
+fn shards(nodes: &ClusterOptions, shards: u32) -> Variant {
+    let name = if shards == 1 { "1 shard".to_owned() } else { format!("{shards} shards") };
+    Variant::new(name, ClusterOptions { shards, ..nodes.clone() })
+}
+
+/// Returns an open loop with three gets for each put.
+fn light_load(rate: u64) -> Calls {
+    Calls { callers: 64, rate, ..Calls::reads(75) }
+}
+
+/// Compares features on clusters of their own, which take short turns for `seconds` each.
+fn interleaved(
+    name: &str,
+    calls: Calls,
+    nodes: &ClusterOptions,
+    variants: &[(&str, Feature)],
+    seconds: u64,
+) -> Comparison {
+    let variants = variants.iter();
+    let variants =
+        variants.map(|&(name, feature)| Variant { feature, ..Variant::new(name, nodes.clone()) });
+    Comparison {
+        turns: Turns::Interleaved(SHORT_TURN),
+        window: Duration::from_secs(seconds),
+        ..Comparison::new(name, Work::Calls(calls), variants.collect())
+    }
+}
+
+/// Compares kinds of work beside a load, on one cluster that has `feature`.
+fn shared(
+    name: &str,
+    calls: Calls,
+    nodes: &ClusterOptions,
+    feature: Feature,
+    variants: &[(&str, Beside)],
+) -> Comparison {
+    let variants = variants.iter().map(|&(name, beside)| Variant {
+        feature,
+        beside,
+        ..Variant::new(name, nodes.clone())
+    });
+    Comparison {
+        turns: Turns::Shared,
+        warmup: SHARED_WARMUP,
+        window: SHARED_WINDOW,
+        ..Comparison::new(name, Work::Calls(calls), variants.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn no_two_rows_of_a_preset_share_their_figures() {
+        for preset in Preset::value_variants() {
+            let (comparisons, mut rows) =
+                (preset.plan(&ClusterOptions::default()).0, BTreeSet::new());
+            for comparison in &comparisons {
+                for variant in &comparison.variants {
+                    assert!(rows.insert((&comparison.name, &variant.name)), "{comparison:?}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Defines the loads of a comparison, and runs them on a variant's servers.
+
+use std::fs::File;
+use std::io::{BufWriter, Write as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::transfers;
+use super::variant::{Running, Servers, Variant};
+use crate::answer_check::AnswerChecker;
+use crate::backup::commands::{Site, rate_setting};
+use crate::backup::data::DataSet;
+use crate::backup::growth;
+use crate::backup::usage::Usage;
+use crate::binding::{Binding, System};
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::load::{self, LoadOptions};
+use crate::metrics::cpu_time;
+use crate::rounds::{KEYS, KEYSPACE};
+use crate::suite::CALLERS;
+use crate::tally::Tally;
+use crate::testbed::{CONNECTIONS, scan};
+use crate::workload::{Distribution, Mix, OpKind, Workload, key};
+
+/// Accounts of the transfers without contention.
+pub(super) const ACCOUNTS: usize = 100_000;
+
+/// Records of an import or a restore, by default.
+pub(super) const RECORDS: u64 = 1_000_000;
+/// Size of such a record's value.
+const RECORD_BYTES: usize = 100;
+/// The file to import, in the site's bucket.
+const RECORDS_FILE: &str = "records.tsv";
+/// The `backup.rate` of a base that is only made to be restored.
+const UNPACED_RATE: u64 = 1 << 30;
+
+/// Values above this size have fewer keys, so that all data still fit in memory.
+const SMALL_BYTES_MAX: u64 = 4 << 10;
+
+/// A load.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Work {
+    /// Calls to preloaded keys.
+    Calls(Calls),
+    /// One caller's scans of all preloaded keys. Each key counts as an operation.
+    Scans,
+    /// Transactions that read two accounts and write both.
+    Transfers { accounts: usize, callers: usize },
+    /// One `coracle import` of so many records, however long it takes.
+    Import(u64),
+    /// One `coracle restore` of so many records, however long it takes.
+    Restore(u64),
+}
+
+/// The calls of a [`Work::Calls`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Calls {
+    pub(super) mix: Mix,
+    pub(super) callers: usize,
+    /// Total operations per second; 0 for a closed loop.
+    pub(super) rate: u64,
+    /// Whether half of the first variant's peak replaces `rate`.
+    pub(super) is_half_peak: bool,
+    /// Whether Coracle gets plain unary calls instead of pipelines.
+    pub(super) is_unary: bool,
+    pub(super) value_bytes: usize,
+}
+
+/// A variant's servers, ready for a load.
+pub(super) struct Target {
+    pub(super) running: Running,
+    work: Work,
+    /// The callers of [`Work::Calls`].
+    system: System,
+}
+
+/// What a load did in one or more turns, and what that cost.
+#[derive(Debug, Default)]
+pub(super) struct Done {
+    /// All operations that the CPU times cover. A command's records have no latencies.
+    pub(super) all: Tally,
+    pub(super) gets: Tally,
+    pub(super) puts: Tally,
+    /// Operations that succeeded within `took`.
+    pub(super) answered: u64,
+    pub(super) took: Duration,
+    /// CPU time of all servers.
+    pub(super) servers: Duration,
+    /// CPU time of the load generator with its clients, or of the command.
+    pub(super) client: Duration,
+}
+
+impl Calls {
+    /// Returns a closed loop of `percent` percent gets; the rest are puts.
+    pub(super) fn reads(percent: u32) -> Calls {
+        Calls {
+            mix: Mix::reads(percent),
+            callers: CALLERS,
+            rate: 0,
+            is_half_peak: false,
+            is_unary: false,
+            value_bytes: 256,
+        }
+    }
+
+    fn workload(self) -> Result<Workload, Failure> {
+        let keys = KEYS.min(KEYS * SMALL_BYTES_MAX / self.value_bytes as u64);
+        Workload::new(self.mix, Distribution::Uniform, keys, self.value_bytes, 1)
+    }
+}
+
+impl Work {
+    pub(super) fn runs_on_etcd(self) -> bool {
+        matches!(self, Work::Calls(_) | Work::Transfers { .. })
+    }
+
+    /// Returns whether the load is one command, which needs an empty cluster and has no warm-up.
+    pub(super) fn is_command(self) -> bool {
+        matches!(self, Work::Import(_) | Work::Restore(_))
+    }
+
+    /// Makes the file or the base that every variant's command reads.
+    pub(super) async fn make_input(self, site: &Site<'_>, first: &Variant) -> Result<(), Failure> {
+        match self {
+            Work::Import(records) => write_records(&site.path(RECORDS_FILE), records)
+                .map_err(Failure::of("write the records to import")),
+            Work::Restore(records) => {
+                let nodes = first.nodes.with_setting(rate_setting(UNPACED_RATE));
+                growth::store(site, &nodes, data_set(records)).await.map(drop)
+            }
+            Work::Calls(_) | Work::Scans | Work::Transfers { .. } => Ok(()),
+        }
+    }
+}
+
+impl Target {
+    /// Starts a variant, and writes what the load expects to find.
+    pub(super) async fn start(
+        site: &Site<'_>,
+        variant: &Variant,
+        work: Work,
+    ) -> Result<Target, Failure> {
+        let running = variant.start(site).await?;
+        let calls = if let Work::Calls(calls) = work { calls } else { Calls::reads(100) };
+        let workload = calls.workload()?;
+        let checker = Arc::new(AnswerChecker::new(workload.keys));
+        let mut system = match &running.servers {
+            Servers::Coracle(_, clients) => System::from_clients(&clients[..1], KEYSPACE, checker),
+            Servers::Etcd(_, all) => {
+                System::new("etcd", all.iter().cloned().map(Binding::Etcd).collect(), checker)
+            }
+        };
+        match work {
+            Work::Calls(_) | Work::Scans => {
+                load::fill(&system, &workload).await?;
+                // Larger values would not fit its batches, so only the warm-up reads them.
+                if calls.value_bytes as u64 <= SMALL_BYTES_MAX {
+                    load::read_all(&system, &workload).await?;
+                }
+            }
+            Work::Transfers { accounts, .. } => transfers::open(&running.servers, accounts).await?,
+            Work::Import(_) | Work::Restore(_) => {
+                // The scan ends after the elections.
+                expect_keys(running.cluster()?, 0).await?;
+            }
+        }
+        if calls.is_unary
+            && let Servers::Coracle(cluster, _) = &running.servers
+        {
+            system = System::from_unary(&cluster.addresses(), CONNECTIONS, system.checker.clone())?;
+        }
+        Ok(Target { running, work, system })
+    }
+
+    /// Runs the load for `window`, and adds its operations and costs to `done`. Fails if no
+    /// operation succeeds.
+    pub(super) async fn run(
+        &self,
+        site: &Site<'_>,
+        window: Duration,
+        done: &mut Done,
+    ) -> Result<(), Failure> {
+        let (servers, client) = (self.running.cpu_time(), cpu_time(None));
+        let (began, mut all) = (Instant::now(), Tally::default());
+        let (answered, took) = match self.work {
+            Work::Calls(calls) => {
+                let (callers, rate, warmup) = (calls.callers, calls.rate, Duration::ZERO);
+                let opts = LoadOptions { callers, rate, warmup, window, batch: 1 };
+                let tallies = load::run(&self.system, &calls.workload()?, opts).await?;
+                done.gets.add(&tallies.of(OpKind::Get));
+                done.puts.add(&tallies.of(OpKind::Put));
+                all.add(&tallies.all());
+                (all.ok, began.elapsed())
+            }
+            Work::Scans => {
+                while began.elapsed() < window {
+                    let took = expect_keys(self.running.cluster()?, KEYS).await?;
+                    all.record_many(took, KEYS, None);
+                }
+                (all.ok, began.elapsed())
+            }
+            Work::Transfers { accounts, callers } => {
+                let servers = &self.running.servers;
+                (transfers::run(servers, accounts, callers, window, &mut all).await?, window)
+            }
+            Work::Import(records) => {
+                let cluster = self.running.cluster()?;
+                let usage = site.run(cluster, &["import", &site.path(RECORDS_FILE)]).await?;
+                done.add_command(records, usage);
+                return expect_keys(cluster, records).await.map(drop);
+            }
+            Work::Restore(records) => {
+                let cluster = self.running.cluster()?;
+                done.add_command(records, growth::restore(site, cluster, data_set(records)).await?);
+                return Ok(());
+            }
+        };
+        done.servers += self.running.cpu_time().saturating_sub(servers);
+        done.client += cpu_time(None).saturating_sub(client);
+        done.all.add(&all);
+        done.answered += answered;
+        done.took += took;
+        match all.ok {
+            0 => Err(Failure::new(format!("no operation succeeded: {:?}", all.errors))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks what the load has left, and stops the servers.
+    pub(super) async fn stop(self) -> Result<(), Failure> {
+        if let (Work::Transfers { .. }, Ok(cluster)) = (self.work, self.running.cluster()) {
+            transfers::check_sum(cluster.client()).await?;
+        }
+        self.running.stop().await
+    }
+}
+
+impl Done {
+    fn add_command(&mut self, records: u64, usage: Usage) {
+        self.all.ok += records;
+        self.answered += records;
+        self.took += Duration::from_secs_f64(usage.seconds);
+        self.servers += Duration::from_secs_f64(usage.servers.cpu_seconds);
+        self.client += Duration::from_secs_f64(usage.command.cpu_seconds);
+    }
+}
+
+/// Scans all keys, and returns the time. Fails unless there are `expected` keys.
+async fn expect_keys(cluster: &Cluster, expected: u64) -> Result<Duration, Failure> {
+    let began = Instant::now();
+    match scan(cluster.client()).await? {
+        (keys, _) if keys == expected => Ok(began.elapsed()),
+        (keys, _) => Err(Failure::new(format!("a scan found {keys} of {expected} keys"))),
+    }
+}
+
+fn data_set(records: u64) -> DataSet {
+    DataSet { keys: records, value_bytes: RECORD_BYTES }
+}
+
+fn write_records(path: &str, records: u64) -> std::io::Result<()> {
+    let mut file = BufWriter::new(File::create(path)?);
+    for number in 0..records {
+        file.write_all(&key(number))?;
+        writeln!(file, "\t{number:x>RECORD_BYTES$}")?;
+    }
+    file.flush()?;
+    // Otherwise the first program's syncs would wait for this file.
+    file.get_ref().sync_all()
+}
