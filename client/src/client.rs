@@ -291,12 +291,6 @@ impl Keyspace {
         Batch::new(self.context.clone(), operations)
     }
 
-    /// Returns whether the cluster accepts [`Batch::one_shard`]. It also waits for a shard map that
-    /// has this keyspace, which [`Keyspace::shard_of`] needs.
-    pub async fn supports_one_shard(&self) -> Result<bool, Error> {
-        Batch::supports_one_shard(&self.context).await
-    }
-
     /// Returns a key's shard according to the client's shard map, which a split or merge may have
     /// outdated. `None` while the client has no map with this keyspace.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> Option<ShardId> {

@@ -76,17 +76,6 @@ impl Batch {
         self
     }
 
-    /// Returns whether the cluster accepts [`Batch::one_shard`].
-    pub(crate) async fn supports_one_shard(context: &CallContext) -> Result<bool, Error> {
-        let CallContext { driver, keyspace, timeout, .. } = context;
-        let deadline =
-            Instant::now() + timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
-        match driver.require_version(formats::SHARD_COMMITS, ONE_SHARD, keyspace, deadline).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
-            result => result.map(|()| true),
-        }
-    }
-
     pub(super) async fn send(self) -> Result<BatchOutcome, Error> {
         let driver = &self.context.driver;
         let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());

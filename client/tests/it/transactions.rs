@@ -256,7 +256,7 @@ async fn only_a_batch_over_several_entities_needs_a_commit_and_the_upgrade() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_for_one_shard_has_many_entities_but_never_spans_shards() {
     let (fake, shop) = setup().await;
-    assert!(shop.supports_one_shard().await.unwrap());
+    shop.get("0/a").await.unwrap();
     let shard = shop.shard_of("0/a").expect("the client has a map");
     let (inside, outside): (Vec<String>, Vec<String>) =
         (0..2_000).map(|n| format!("{n}/a")).partition(|key| shop.shard_of(key) == Some(shard));
@@ -277,7 +277,6 @@ async fn a_batch_for_one_shard_has_many_entities_but_never_spans_shards() {
 
     fake.set_active_version(4);
     let shop = fake.client().await.keyspace("shop");
-    assert!(!shop.supports_one_shard().await.unwrap());
     assert_eq!(shop.batch(many).one_shard().await.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
