@@ -101,6 +101,10 @@ async fn roll_forward(
     plain_gets::check_forwarded(testbed, N3).await?;
     testbed.cluster.lead_all(N3).await?;
     plain_gets::check(testbed, N1).await?;
+    // Old followers must apply what the new leader proposes, and then an old leader takes part.
+    gates::check_batches(testbed.cluster.client(), active).await?;
+    until("n1 leads a shard", TIMEOUT, async || testbed.lead(shard, N1).await.map(drop)).await?;
+    gates::check_batches(testbed.cluster.client(), active).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
     testbed.roll(&[N2], Release::New).await?;

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use coracle_client::{Client, Event};
+use coracle_client::{Client, ErrorKind, Event, Operation};
+use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
@@ -25,6 +26,8 @@ const REMEDY: &str = "start the newer release";
 const LOCK: &str = "LOCK";
 /// The key that the watch expects.
 const WATCHED: &str = "watched";
+/// Entities of a batch: more than the shards, so that some share one.
+const BATCH_KEYS: usize = 40;
 
 /// Checks that the new node `at` refuses to finalize, and names the node `old`.
 pub(super) async fn check_finalize_is_refused(
@@ -75,7 +78,41 @@ pub(super) async fn finalize(testbed: &Testbed<OldProgram>) -> Result<(), String
         if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
     });
     println!("        {}", printed.await?.trim_end());
-    check_watch_works(testbed.cluster.client()).await
+    check_watch_works(testbed.cluster.client()).await?;
+    until("batches take one entry", TIMEOUT, async || {
+        check_batches(testbed.cluster.client(), formats::NEWEST).await
+    })
+    .await
+}
+
+/// Checks that batches across shards and within one are applied whole, and that a batch for one
+/// shard is refused unless the `active` version has its format.
+pub(super) async fn check_batches(client: &Client, active: u32) -> Result<(), String> {
+    if active < formats::FULLER_RECORDS {
+        return Ok(());
+    }
+    let keyspace = client.keyspace("default");
+    let spread: Vec<String> = (0..BATCH_KEYS).map(|n| format!("batched-{n}")).collect();
+    let neighbours = |key: &String| -> Vec<String> {
+        let shard = keyspace.shard_of(key);
+        spread.iter().filter(|it| keyspace.shard_of(it) == shard).cloned().collect()
+    };
+    let near = spread.iter().map(neighbours).max_by_key(Vec::len).unwrap_or_default();
+    for (keys, one_shard) in [(&spread, false), (&near, false), (&near, true)] {
+        let batch = keyspace.batch(keys.iter().map(|key| Operation::put(key.clone(), "")));
+        let batch = if one_shard { batch.one_shard() } else { batch };
+        let is_allowed = !one_shard || active >= formats::SHARD_COMMITS;
+        let version = match batch.timeout(TIMEOUT).await {
+            Ok(outcome) if is_allowed => outcome.applied.ok_or("a batch is not applied")?,
+            Err(error) if !is_allowed && error.kind() == ErrorKind::Unsupported => continue,
+            other => return Err(format!("a batch at the active version {active} gets {other:?}")),
+        };
+        let found = keyspace.multi_get(keys.clone()).await.map_err(|error| error.to_string())?;
+        if found.iter().any(|entry| entry.as_ref().map(|it| it.version) != Some(version)) {
+            return Err(format!("a batch at {version} has left {found:?}"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a watch opens and reports a write.
