@@ -22,6 +22,7 @@ use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::service_commit::{commit, count_all, keys_on};
 use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -217,6 +218,20 @@ async fn each_change_of_the_range_arrives_once_and_in_order_before_it_is_resolve
     assert_eq!(nodes.one.metrics.watch_changes.get(), 160);
     drop((all, equal));
     assert_eq!((nodes.one.feed.watches.count(), nodes.two.feed.watches.count()), (0, 1));
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_keys_of_a_batch_within_a_shard_arrive_at_its_version() {
+    let (nodes, keys) = (Nodes::start().await, keys_on(2, 3));
+    let mut all = Reader::open(&nodes.one, prefix("k")).await;
+    let mut last = Reader::open(&nodes.two, only(&keys[2])).await;
+    let answer = commit(&nodes.one, count_all(&keys)).await.unwrap();
+    assert_eq!(answer.served.len(), 1, "it takes one entry");
+    let written: Vec<Written> = keys.into_iter().map(|key| (key, answer.version)).collect();
+    all.expect(&written).await;
+    last.expect(&written[2..]).await;
+    assert_eq!(all.versions.len(), 3, "each change has the position of its own entity");
     nodes.stop().await;
 }
 

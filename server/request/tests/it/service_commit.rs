@@ -1,12 +1,15 @@
 //! Tests batches over several entities on two nodes: their results, their refusals, and the end of
 //! their locks when a coordinator stops.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::formats::{CHANGE_LOG, FULLER_RECORDS, NEWEST};
-use coracle_proto::limits::{COMMIT_ENTITIES_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX};
+use coracle_proto::limits::{
+    COMMIT_ENTITIES_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX, DELETE_RANGE_KEYS_MAX,
+};
 use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
@@ -17,8 +20,13 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge};
+use coracle_server_request::context::RequestContext;
+use coracle_server_security::access::{Access, AccessParts, Caller};
+use coracle_server_security::tls::Channel;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::failpoint::Failpoint;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::testing::VirtualExec;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -36,6 +44,10 @@ fn item(key: &str, kind: Kind, condition: Option<v1::condition::Kind>) -> v1::Co
 
 fn add(key: &str, by: i64) -> v1::CommitItem {
     item(key, Kind::Increment(v1::IncrementOperation { by }), None)
+}
+
+fn count_row(key: &str) -> v1::CommitItem {
+    v1::CommitItem { keyspace: "rows".to_owned(), ..add(key, 1) }
 }
 
 fn put_large(key: &str) -> v1::CommitItem {
@@ -67,12 +79,25 @@ fn transfer() -> v1::CommitRequest {
     batch(vec![add(&key_on(1), -5), add(&key_on(3), 5)])
 }
 
-fn keys_on(shard: u64, count: usize) -> Vec<String> {
+pub(crate) fn keys_on(shard: u64, count: usize) -> Vec<String> {
     (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == shard).take(count).collect()
 }
 
-fn count_all(keys: &[String]) -> v1::CommitRequest {
+pub(crate) fn count_all(keys: &[String]) -> v1::CommitRequest {
     batch(keys.iter().map(|key| add(key, 1)).collect())
+}
+
+/// Counts a key of `default`, the home, and one of `rows` on the same shard.
+fn count_key_and_row(shard: u64) -> v1::CommitRequest {
+    let row = (0..).map(|n| format!("{n}/a")).find(|row| shard_of("rows", row) == shard).unwrap();
+    batch(vec![add(&key_on(shard), 1), count_row(&row)])
+}
+
+/// Checks that a batch takes one entry, and that no earlier attempt has counted either of its keys.
+async fn assert_first_count(node: &Node, request: v1::CommitRequest) {
+    let answer = commit(node, request).await.unwrap();
+    let counters: Vec<i64> = answer.results.iter().map(|result| result.counter).collect();
+    assert_eq!((counters, answer.served.len()), (vec![1, 1], 1));
 }
 
 fn for_one_shard(request: v1::CommitRequest) -> v1::CommitRequest {
@@ -85,7 +110,10 @@ fn with_id(nodes: &Nodes, request: v1::CommitRequest) -> v1::CommitRequest {
     v1::CommitRequest { request_id, ..request }
 }
 
-async fn commit(node: &Node, request: v1::CommitRequest) -> Result<v1::CommitResponse, Fault> {
+pub(crate) async fn commit(
+    node: &Node,
+    request: v1::CommitRequest,
+) -> Result<v1::CommitResponse, Fault> {
     match node.execute(Operation::Commit(request)).await? {
         Answer::Commit(answer) => Ok(answer),
         other => panic!("{other:?}"),
@@ -549,6 +577,75 @@ async fn a_batch_within_a_shard_is_refused_like_a_write_and_keeps_its_id() {
     nodes.two.gate.0.store(false, Ordering::SeqCst);
     assert!(commit(&nodes.two, request).await.unwrap().applied);
     assert_eq!(balances(&nodes).await, [None, Some(1)]);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_needs_the_fence_of_each_closed_keyspace() {
+    let nodes = Nodes::start().await;
+    let (mut request, mut map) = (count_key_and_row(3), shard_map(2));
+    map.keyspaces[2].fence = 7;
+    // Only the serving node knows that `rows` is closed.
+    nodes.two.map.update_from_proto(&map).unwrap();
+    let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::KeyspaceClosed, Outcome::NotApplied));
+    request.items[1].keyspace = "rows@7".to_owned();
+    assert_first_count(&nodes.two, request).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_is_refused_if_only_the_log_knows_of_a_closing() {
+    let nodes = Nodes::start().await;
+    let settings = Settings { keyspace: 2, history_ms: 60_000, revision: 1, change_log_off: false };
+    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
+    let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
+    let request = v1::CommitRequest { route, ..with_id(&nodes, count_key_and_row(1)) };
+    let fault = commit(&nodes.one, request).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::StaleRoute, Outcome::NotApplied));
+    assert_eq!(nodes.one.value(&key_on(1)).await, None);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_changes_nothing_if_any_keyspace_is_over_its_quota() {
+    let nodes = Nodes::start().await;
+    let (fs, exec) = (Arc::new(FaultyFs::new(1)), Arc::new(VirtualExec::with_fast_disk()));
+    let access = Access::open(AccessParts::plain(fs, exec, "/".into()));
+    let keyspace = Some(v1::KeyspaceRef { id: 2, name: "rows".to_owned() });
+    let limits = vec![v1::Limit { keyspace, stored_bytes: 1, ..Default::default() }];
+    let mode = v1::AccessMode::Open.into();
+    access.install(Some(v1::Policy { mode, limits, ..Default::default() }), 1);
+    access.limits().set_over_quota(&[2]);
+    let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
+
+    let (request, ctx) = (count_key_and_row(1), RequestContext::client(None));
+    let operation = Some(Operation::Commit(request.clone()));
+    let served = nodes.one.router.serve_client(&rights, 0, operation, &ctx).await;
+    let fault = served.map(|(answer, _)| answer).unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::QuotaExceeded, Outcome::NotApplied));
+    // Without a caller, no quota applies.
+    assert_first_count(&nodes.one, request).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_takes_two_phases_if_its_ranges_have_too_many_keys() {
+    const ROWS: usize = 500;
+    let nodes = Nodes::start().await;
+    let home = add(&key_on(shard_of("rows", "a/000")), 1);
+    let mut fill = batch(vec![home.clone()]);
+    fill.items.extend((0..ROWS).map(|n| count_row(&format!("a/{n:03}"))));
+    let version = commit(&nodes.one, fill).await.unwrap().version;
+
+    let mut request = batch(vec![home]);
+    request.items.extend(vec![range("a/", ROWS as u32, version); DELETE_RANGE_KEYS_MAX / ROWS]);
+    let at_limit = commit(&nodes.one, request.clone()).await.unwrap();
+    assert_eq!((at_limit.results[0].counter, at_limit.served.len()), (2, 1));
+    request.items.push(range("a/000", 1, version));
+    let above = commit(&nodes.one, request).await.unwrap();
+    assert_eq!((above.results[0].counter, above.served.len()), (3, 2));
+    unlocked(&nodes).await;
     nodes.stop().await;
 }
 
