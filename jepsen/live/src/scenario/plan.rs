@@ -18,6 +18,7 @@ use crate::testbed::servers::{SHORT_LOG, Servers, mib, put_all};
 const VALUE_BYTES: usize = 2_048;
 /// Size of the values that push old entries out of the log. Small, because the plan counts them.
 const FILLER_BYTES: usize = 8 << 10;
+const FILLER_KEYS: u64 = 64;
 /// Wait for current shard sizes, which are collected from the leaders every ten seconds.
 const SIZE_REFRESH: Duration = Duration::from_secs(12);
 
@@ -59,7 +60,7 @@ async fn steps(opts: &Options, testbed: &mut Testbed) -> Result<(), String> {
     let put = |it: u64| client.put(format!("p{it:09}"), noise(opts.seed ^ it << 16, VALUE_BYTES));
     put_all((0..bytes / VALUE_BYTES as u64).map(put)).await?;
     // A new replica then needs a snapshot.
-    testbed.outgrow_logs(FILLER_BYTES, |_| 1).await?;
+    testbed.outgrow_logs(FILLER_KEYS, FILLER_BYTES, |_| 1).await?;
     testbed.say(&format!("{:.1} MiB are written, and writes are paused from here on", mib(bytes)));
     testbed.cluster.add().await?;
     let watch = MapWatch::start(&testbed.cluster)?;

@@ -190,7 +190,9 @@ impl Lagging<'_> {
         }
         let terms = self.testbed.cluster.terms().await?;
         self.require_lag().await?;
-        self.sessions().await?;
+        if self.opts.checks > 0 {
+            self.sessions().await?;
+        }
         self.bounded().await?;
         self.require_lag().await?;
         // With a lag close to the bound, the follower is only sometimes fresh enough.

@@ -50,6 +50,8 @@ const TICKS: u32 = 256;
 
 /// Size of the values written to push old entries out of the log.
 const FILLER_BYTES: usize = 64 << 10;
+/// Number of their keys; enough that each of dozens of shards has one.
+const FILLER_KEYS: u64 = 512;
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -261,7 +263,9 @@ impl ReclaimRun<'_> {
         let had: BTreeMap<ShardId, u64> =
             groups.iter().map(|it| (it.shard, it.last_index)).collect();
         testbed.cluster.kill(away)?;
-        testbed.outgrow_logs(FILLER_BYTES, |shard| had.get(&shard).map_or(1, |it| it + 1)).await?;
+        testbed
+            .outgrow_logs(FILLER_KEYS, FILLER_BYTES, |shard| had.get(&shard).map_or(1, |it| it + 1))
+            .await?;
         testbed.cluster.restart(away)?;
         testbed.cluster.wait_restarted(away).await?;
         testbed.wait_applied(away, TIMEOUT).await

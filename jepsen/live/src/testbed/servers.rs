@@ -27,7 +27,7 @@ const PROGRESS: Duration = Duration::from_secs(15);
 /// Concurrency and timeout of [`put_all`].
 const IN_FLIGHT: usize = 128;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Keys that are overwritten to push old entries out of the log, and the pause between rounds.
+/// Puts in a round of pushing old entries out of the log, and the pause between rounds.
 const FILLERS: u64 = 64;
 const FILLER_PAUSE: Duration = Duration::from_millis(200);
 /// Deadline for that.
@@ -146,21 +146,29 @@ impl Testbed {
             }
         }
         until(&format!("n{} has caught up", at + 1), limit, async || {
-            let mut groups = self.cluster.status(at).await?.groups;
+            let status = self.cluster.status(at).await?;
+            let (node, mut groups) = (status.node.id, status.groups);
+            for (shard, voters) in moves::placement(&self.shard_map().await?) {
+                if voters.contains(&node) && !groups.iter().any(|it| it.shard == shard) {
+                    return Err(format!("its replica of shard {shard} is not open"));
+                }
+            }
             groups.retain(|it| wanted.get(&it.shard).is_some_and(|to| it.applied_index < *to));
             if groups.is_empty() { Ok(()) } else { Err(format!("{groups:?}")) }
         })
         .await
     }
 
-    /// Overwrites a few keys until no running node's log of a shard holds the entry
-    /// `needed(shard)`. A replica that lacks that entry then needs a snapshot.
+    /// Overwrites `keys` keys until no running node's log of a shard holds the entry
+    /// `needed(shard)`. A replica that lacks that entry then needs a snapshot. A shard without
+    /// any of these keys gets no new entry.
     pub(crate) async fn outgrow_logs(
         &self,
+        keys: u64,
         filler_bytes: usize,
         needed: impl Fn(ShardId) -> u64,
     ) -> Result<(), String> {
-        let (began, client, mut round) = (Instant::now(), self.cluster.client(), 0);
+        let (began, client, mut round) = (Instant::now(), self.cluster.client(), 0_u64);
         loop {
             let mut holders = 0;
             for at in (0..self.cluster.len()).filter(|at| self.cluster.is_running(*at)) {
@@ -175,7 +183,8 @@ impl Testbed {
                 return Err(format!("the logs of {holders} replicas were not purged"));
             }
             let value = |number: u64| noise(u64::MAX - round * FILLERS - number, filler_bytes);
-            put_all((0..FILLERS).map(|it| client.put(format!("filler-{it}"), value(it)))).await?;
+            let key = |number: u64| format!("filler-{}", (round * FILLERS + number) % keys);
+            put_all((0..FILLERS).map(|it| client.put(key(it), value(it)))).await?;
             round += 1;
             sleep(FILLER_PAUSE).await;
         }
