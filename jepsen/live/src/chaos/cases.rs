@@ -10,13 +10,14 @@ mod disk;
 mod clocks;
 mod copies;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::isolation;
 use crate::case::{self, Selection};
 use crate::cluster::operator::Operator;
 use crate::machines::tools;
 use crate::testbed::binary;
+use crate::testbed::servers::Servers;
 
 /// A suite of cases; one per command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -41,9 +42,9 @@ pub struct CaseOptions {
     /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
     /// Internal: the process is already in private namespaces
     #[arg(long, hide = true)]
     pub inside: bool,
@@ -61,11 +62,11 @@ pub fn run_cases(suite: Suite, opts: CaseOptions) -> Result<bool, String> {
         case::list(&selected);
         return Ok(true);
     }
-    let program = binary(opts.program.clone())?;
+    let program = binary(opts.servers.program.clone())?;
     if let Some(name) = &opts.selection.case {
         let steps = &case::find(&selected, name)?.steps;
         return isolation::run_case(name, opts.inside, async |dir: &Path| {
-            steps.perform(Operator::new(&program, dir), opts.seed).await
+            steps.perform(Operator::new(&program, dir), opts.seed, &opts.servers.set).await
         });
     }
     tools::prepare(&[tools::NAMESPACES, needed])?;

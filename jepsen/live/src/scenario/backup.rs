@@ -21,6 +21,7 @@ use std::path::PathBuf;
 
 use crate::cluster::operator::Operator;
 use crate::testbed::in_directory;
+use crate::testbed::servers::Servers;
 use extras::Run;
 
 /// Options of both tests.
@@ -35,9 +36,9 @@ pub struct Options {
     /// Keep logs, data and backups in this new or empty directory, even if the test passes
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Binary of the servers and the commands (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// Options of the test `restore`.
@@ -66,8 +67,8 @@ pub enum BucketKind {
 /// Runs the test `restore`, and returns whether it passed.
 pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
     let weed = (opts.bucket == BucketKind::S3).then_some(opts.weed.as_path());
-    let Options { program, dir, .. } = &opts.common;
-    in_directory("restore", program.clone(), dir.as_deref(), async |operator| {
+    let Options { servers, dir, .. } = &opts.common;
+    in_directory("restore", servers.program.clone(), dir.as_deref(), async |operator| {
         let run = begin(&opts.common, &operator);
         restore::run(operator, run, weed).await
     })
@@ -75,7 +76,7 @@ pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
 
 /// Runs the test `rot`, and returns whether it passed.
 pub fn run_rot(opts: Options) -> Result<bool, String> {
-    in_directory("rot", opts.program.clone(), opts.dir.as_deref(), async |operator| {
+    in_directory("rot", opts.servers.program.clone(), opts.dir.as_deref(), async |operator| {
         let run = begin(&opts, &operator);
         rot::run(operator, run).await
     })
@@ -85,5 +86,6 @@ pub fn run_rot(opts: Options) -> Result<bool, String> {
 fn begin(opts: &Options, operator: &Operator) -> Run {
     let (dir, quick, seed) = (operator.root.clone(), opts.quick, opts.seed);
     println!("seed {seed}, files in {}", dir.display());
-    Run { dir, quick, seed, rng: coracle_jepsen_check::rng::of(seed, "testbed") }
+    let set = opts.servers.set.clone();
+    Run { dir, quick, seed, set, rng: coracle_jepsen_check::rng::of(seed, "testbed") }
 }

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use crate::case::{self, Case, Outcome, Report, Selection};
 use crate::cluster::operator::Operator;
 use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
+use crate::testbed::servers::Servers;
 use crate::testbed::{binary, in_directory};
 use cases::{CASES, Slowness, Steps, commit_batches};
 use faults::Testbed;
@@ -45,9 +46,9 @@ pub struct Options {
     /// Keep each slowness for a shorter time, and without --only skip the longest cases
     #[arg(long)]
     pub quick: bool,
-    /// Binary of the servers and the commands (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
     /// Keep each case's logs and data in a folder of this directory
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -69,15 +70,17 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         case::list(&selected);
         return Ok(true);
     }
-    let program = binary(opts.program.clone())?;
+    let program = binary(opts.servers.program.clone())?;
     let Some(name) = &opts.selection.case else { return case::run_all(&selected, 1, &[]) };
     let (case, mut report) = (case::find(&selected, name)?, Report::default());
     let (dir, lasts) =
         (opts.dir.as_ref().map(|dir| dir.join(name)), LASTS[usize::from(opts.quick)]);
     report.figure("slowness", case.about);
+    let mut settings: Vec<&str> = case.steps.slowness.settings.to_vec();
+    settings.extend(opts.servers.set.iter().map(String::as_str));
     let passed = in_directory("slow", Some(program), dir.as_deref(), async |mut operator| {
         operator.timeout = Some(COMMAND_TIMEOUT);
-        let mut testbed = Testbed::with_faults(operator, case.steps.slowness.settings).await?;
+        let mut testbed = Testbed::with_faults(operator, &settings).await?;
         let steps = measure(&mut testbed, case, lasts, &mut report).await;
         let healed = testbed.heal().await;
         Ok(testbed.finish(steps.and(healed)))

@@ -92,6 +92,8 @@ pub(super) type Supervised = Testbed<Supervisor>;
 #[derive(Default)]
 pub(super) struct Supervisor {
     pub(super) seed: u64,
+    /// The settings of `--set`.
+    set: Vec<String>,
     /// The load, and the time at which it started.
     load: Option<(Load, Instant)>,
     /// Nodes that are intentionally down.
@@ -133,19 +135,24 @@ impl Layout {
 
 impl Steps {
     /// Runs the case in the operator's directory. Fails if its result is inconclusive.
-    pub(super) async fn perform(&self, operator: Operator, seed: u64) -> Result<Report, String> {
+    pub(super) async fn perform(
+        &self,
+        operator: Operator,
+        seed: u64,
+        set: &[String],
+    ) -> Result<Report, String> {
         let (mut machines, mut report) = (Machines::new(&operator), Report::default());
         for at in 0..self.layout.nodes {
             let (disk_bytes, clock_s) =
                 (self.layout.disk_bytes, self.layout.clocks_s.get(at).copied());
             machines.add(Hardware { disk_bytes, clock_s, ..Hardware::default() })?;
         }
-        let mut setup = setup(self.layout.settings);
+        let mut setup = setup(self.layout.settings, set);
         if self.layout.is_encrypted {
             // The key is outside the nodes' disks, so `status` reports no `key_beside_data`.
             setup.settings.push(operator.storage_keys()?);
         }
-        let supervisor = Supervisor { seed, ..Supervisor::default() };
+        let supervisor = Supervisor { seed, set: set.to_vec(), ..Supervisor::default() };
         let mut testbed = match Supervised::start_on(machines, operator, setup, supervisor).await {
             Ok(testbed) => testbed,
             Err(why) => {
@@ -175,9 +182,9 @@ impl Steps {
     }
 }
 
-fn setup(settings: &[&str]) -> Setup {
-    let settings = SETTINGS.iter().chain(settings).map(ToString::to_string).collect();
-    Setup { shards: 4, settings, ..Setup::default() }
+fn setup(settings: &[&str], set: &[String]) -> Setup {
+    let settings = SETTINGS.iter().chain(settings).map(ToString::to_string);
+    Setup { shards: 4, settings: settings.chain(set.iter().cloned()).collect(), ..Setup::default() }
 }
 
 impl Supervised {
@@ -226,8 +233,9 @@ impl Supervised {
             let machine = machines.add(Hardware::default()).map_err(CaseError::Inconclusive)?;
             copy(self.cluster.dir(at), &machine.dir)?;
         }
-        let supervisor = Supervisor { seed: self.extras.seed, ..Supervisor::default() };
-        let setup = Setup { exists: true, ..setup(&[]) };
+        let (seed, set) = (self.extras.seed, self.extras.set.clone());
+        let setup = Setup { exists: true, ..setup(&[], &set) };
+        let supervisor = Supervisor { seed, set, ..Supervisor::default() };
         let moved = Supervised::start_on(machines, operator, setup, supervisor).await;
         let moved = moved.map_err(|why| format!("startup failed: {why}"))?;
         let earlier = std::mem::replace(self, moved).take_violations();

@@ -30,6 +30,8 @@ pub(super) struct Run {
     pub(super) dir: PathBuf,
     pub(super) quick: bool,
     pub(super) seed: u64,
+    /// The settings of `--set`.
+    pub(super) set: Vec<String>,
     pub(super) rng: SeededRng,
 }
 
@@ -58,6 +60,7 @@ pub(super) async fn start(
 ) -> Result<Testbed<Run>, String> {
     operator.timeout = Some(COMMAND_TIMEOUT);
     setup.settings.push("observability.log_filter=info".to_owned());
+    setup.settings.extend_from_slice(&run.set);
     let testbed = Testbed::start(operator, setup, run).await?;
     moves::disable_balancer(testbed.cluster.client()).await?;
     Ok(testbed)
