@@ -16,7 +16,7 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::reads_rate;
-use super::reads_record::{Record, number_of};
+use super::reads_record::{Traffic, number_of};
 use crate::cluster::process::Setup;
 use crate::cluster::proxy::{FaultRates, Proxies};
 use crate::testbed::servers::{Servers, with_progress};
@@ -106,7 +106,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 /// Reads each write at once, at every consistency level. Followers must serve many of the reads.
 async fn undisturbed(testbed: &mut Testbed) -> Result<(), String> {
-    let (record, bounded) = (Record::new(), Consistency::Bounded(LOOSE_BOUND));
+    let (record, bounded) = (Traffic::new(), Consistency::Bounded(LOOSE_BOUND));
     let mut newest = vec![0; KEYS as usize];
     // A bounded read can be too old only if its key changes often.
     for (level, keys) in
@@ -150,7 +150,7 @@ async fn lagging(opts: &Options, testbed: &mut Testbed) -> Result<(), String> {
     testbed.cluster.lead_all(LEADER).await?;
     let addresses = testbed.cluster.addresses();
     let proxies = Proxies::start(&addresses, FaultRates::default(), opts.seed).await?;
-    let (record, mut tickers) = (Arc::new(Record::new()), Writers::<()>::default());
+    let (record, mut tickers) = (Arc::new(Traffic::new()), Writers::<()>::default());
     for ticker in 0..TICKERS {
         let (client, record) = (testbed.cluster.client().clone(), record.clone());
         tickers.spawn(|stop| async move {
@@ -173,7 +173,7 @@ struct Lagging<'a> {
     delay: Duration,
     testbed: &'a mut Testbed,
     proxies: Proxies,
-    record: &'a Record,
+    record: &'a Traffic,
 }
 
 impl Lagging<'_> {

@@ -19,13 +19,13 @@ use crate::testbed::Testbed;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The calls on one cluster.
-pub(super) struct Record {
+pub(super) struct Traffic {
     sessions: Calls<SessionOp>,
     /// The writes and the reads that have a bound. Their values stand for versions.
     bounded: Calls<CacheOp>,
     /// The session number of the next read that may go back, and so is a session of its own.
     lone_session: AtomicU32,
-    /// The replicas that have served reads since [`Record::take_served`].
+    /// The replicas that have served reads since [`Traffic::take_served`].
     served: Mutex<Vec<Served>>,
     /// Failed requests, and responses that admit to being too old.
     failed: Mutex<Vec<String>>,
@@ -36,10 +36,10 @@ pub(super) fn number_of(entry: Option<&Entry>) -> u64 {
     entry.map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap_or(u64::MAX))
 }
 
-impl Record {
-    pub(super) fn new() -> Record {
+impl Traffic {
+    pub(super) fn new() -> Traffic {
         let began = Instant::now();
-        Record {
+        Traffic {
             sessions: Calls::since(began),
             bounded: Calls::since(began),
             lone_session: AtomicU32::new(u32::MAX),
@@ -109,7 +109,7 @@ impl Record {
         Some(Duration::from_micros(self.sessions.now_us().saturating_sub(number)))
     }
 
-    /// Counts the reads since [`Record::take_served`].
+    /// Counts the reads since [`Traffic::take_served`].
     pub(super) fn reads(&self) -> u64 {
         self.served.lock().len() as u64
     }

@@ -23,7 +23,7 @@ use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
 use crate::testbed::servers::Servers;
 use crate::testbed::{binary, in_directory};
 use cases::{CASES, Slowness, Steps, commit_batches};
-use faults::Testbed;
+use faults::Slowed;
 
 /// A load that a tenth of a core can serve, with a deadline of dozens of slow commits.
 const LOAD: LoadShape =
@@ -80,7 +80,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     settings.extend(opts.servers.set.iter().map(String::as_str));
     let passed = in_directory("slow", Some(program), dir.as_deref(), async |mut operator| {
         operator.timeout = Some(COMMAND_TIMEOUT);
-        let mut testbed = Testbed::with_faults(operator, &settings).await?;
+        let mut testbed = Slowed::with_faults(operator, &settings).await?;
         let steps = measure(&mut testbed, case, lasts, &mut report).await;
         let healed = testbed.heal().await;
         Ok(testbed.finish(steps.and(healed)))
@@ -94,7 +94,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 /// Runs a case under load, and records its figures and its violations.
 async fn measure(
-    testbed: &mut Testbed,
+    testbed: &mut Slowed,
     case: &Case<Steps>,
     lasts: Duration,
     report: &mut Report,

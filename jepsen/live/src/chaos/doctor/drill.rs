@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::inputs::Inputs;
 use super::prometheus::{Alert, Prometheus, Rule};
 use super::runbook::{Placeholders, Runbook, is_same_command};
-use super::testbed::Testbed;
+use super::testbed::Equipped;
 use super::verdict::{Finding, UNHEALTHY, Verdict};
 use crate::case::Report;
 
@@ -65,7 +65,7 @@ impl Expected {
 
 /// A running case.
 pub(super) struct Drill {
-    pub(super) testbed: Testbed,
+    pub(super) testbed: Equipped,
     pub(super) inputs: Inputs,
     pub(super) report: Report,
     /// Number of runbook commands that were run.
@@ -86,7 +86,7 @@ pub(super) struct Drill {
 impl Drill {
     /// Starts Prometheus beside a running cluster.
     pub(super) async fn open(
-        testbed: Testbed,
+        testbed: Equipped,
         expected: Expected,
         inputs: &Inputs,
     ) -> Result<Drill, String> {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::inputs::Inputs;
 use super::prometheus::{JOB, Prometheus};
-use super::testbed::{self, Equipment, Layout, Testbed};
+use super::testbed::{self, Equipment, Equipped, Layout};
 use crate::case::Report;
 use crate::cluster::process::http_get;
 use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
@@ -67,7 +67,7 @@ pub(super) async fn run(dir: &Path, lasts: Duration, inputs: &Inputs) -> Result<
 }
 
 /// Waits until no node's metrics show a problem.
-async fn wait_settled(testbed: &Testbed) -> Result<(), String> {
+async fn wait_settled(testbed: &Equipped) -> Result<(), String> {
     let deadline = Instant::now() + SETTLE_MAX;
     let is_problem = |line: &&str| line.starts_with("coracle_problem{") && !line.ends_with(" 0");
     for address in testbed.targets() {
@@ -84,7 +84,7 @@ async fn wait_settled(testbed: &Testbed) -> Result<(), String> {
 }
 
 /// Lets `lasts` pass, with rolling restarts. `coracle doctor` says when the next node follows.
-async fn roll(testbed: &mut Testbed, load: &CheckedLoad, lasts: Duration) -> Result<(), String> {
+async fn roll(testbed: &mut Equipped, load: &CheckedLoad, lasts: Duration) -> Result<(), String> {
     let began = Instant::now();
     for number in 1..=ROLLS {
         load.enter("steady");

@@ -90,7 +90,8 @@ impl Layout {
     }
 }
 
-pub(super) type Testbed = testbed::Testbed<Extras>;
+/// A testbed with the equipment that a case needs.
+pub(super) type Equipped = testbed::Testbed<Extras>;
 
 /// The name servers, the credentials and the folder for backups of a cluster.
 pub(super) struct Extras {
@@ -100,7 +101,7 @@ pub(super) struct Extras {
 }
 
 /// Starts and bootstraps a cluster. Writes only under `dir`.
-pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<Testbed, String> {
+pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<Equipped, String> {
     let Layout { nodes, equipment, .. } = layout;
     let has_net = matches!(equipment, Equipment::Network | Equipment::Names);
     let net = has_net.then(|| TestNet::build(nodes)).transpose()?;
@@ -140,10 +141,10 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
         flags.iter_mut().for_each(|flags| flags.push(old.clone()));
     }
     let setup = Setup { shards: SHARDS, settings, flags, ..Setup::default() };
-    Testbed::start_on(machines, operator, setup, extras).await
+    Equipped::start_on(machines, operator, setup, extras).await
 }
 
-impl Testbed {
+impl Equipped {
     /// Adds a machine whose node would join the cluster, without starting it. Returns its index.
     pub(super) fn add_spare(&mut self) -> Result<usize, String> {
         let hardware = self.extras.layout.hardware(self.cluster.len(), self.machines.net().ok());

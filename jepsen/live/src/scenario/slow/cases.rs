@@ -8,7 +8,7 @@ use coracle_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::faults::{ALL, Testbed};
+use super::faults::{ALL, Slowed};
 use crate::case::Case;
 use crate::testbed::noise::noise;
 use crate::testbed::{moves, until};
@@ -39,7 +39,7 @@ const FILLING_VALUES_MAX: u64 = 160;
 const WATCHES: usize = 100;
 
 /// Begins a slowness, and does what is hardest under it.
-pub(super) type Run = for<'a> fn(&'a mut Testbed) -> LocalBoxFuture<'a, Result<(), String>>;
+pub(super) type Run = for<'a> fn(&'a mut Slowed) -> LocalBoxFuture<'a, Result<(), String>>;
 
 /// One kind of slowness, and how it begins.
 pub(super) struct Steps {
@@ -153,7 +153,7 @@ pub(super) const CASES: &[Case<Steps>] = &[
 ];
 
 /// Commits small batches over two entities, while a case's slowness lasts.
-pub(super) async fn commit_batches(testbed: &mut Testbed) -> Result<(), String> {
+pub(super) async fn commit_batches(testbed: &mut Slowed) -> Result<(), String> {
     for number in 0..BATCHES {
         let puts = ["batch-a", "batch-b"].map(|key| Operation::put(key, number.to_string()));
         commit(testbed.cluster.client(), &puts, STEP_TIMEOUT).await?;
@@ -162,23 +162,23 @@ pub(super) async fn commit_batches(testbed: &mut Testbed) -> Result<(), String> 
     Ok(())
 }
 
-async fn leader_syncs(testbed: &mut Testbed) -> Result<(), String> {
+async fn leader_syncs(testbed: &mut Slowed) -> Result<(), String> {
     testbed.delay_syncs(&[0], "log", Some(SYNC))?;
     testbed.require_first_is_replaced().await
 }
 
-async fn syncs(testbed: &mut Testbed) -> Result<(), String> {
+async fn syncs(testbed: &mut Slowed) -> Result<(), String> {
     testbed.delay_syncs(&ALL, "log", Some(SYNC))?;
     restart_leader(testbed).await
 }
 
-async fn late_answers(testbed: &mut Testbed) -> Result<(), String> {
+async fn late_answers(testbed: &mut Slowed) -> Result<(), String> {
     testbed.cluster.limit_links(Duration::from_millis(200), None);
     restart_leader(testbed).await
 }
 
 /// Forces an election among slow nodes, once the first leader has served for a while.
-async fn restart_leader(testbed: &mut Testbed) -> Result<(), String> {
+async fn restart_leader(testbed: &mut Slowed) -> Result<(), String> {
     sleep(Duration::from_secs(5)).await;
     let at = testbed.cluster.leaders().await.get(&SHARD).map_or(0, |leader| leader.at);
     testbed.cluster.kill(at)?;
@@ -186,7 +186,7 @@ async fn restart_leader(testbed: &mut Testbed) -> Result<(), String> {
     testbed.cluster.wait_restarted(at).await
 }
 
-async fn hung_store(testbed: &mut Testbed) -> Result<(), String> {
+async fn hung_store(testbed: &mut Slowed) -> Result<(), String> {
     testbed.delay_syncs(&[0], "shards", None)?;
     // A store hangs only once its write buffers are full, so the gap bounds the replacement.
     let mut is_replaced = false;
@@ -201,7 +201,7 @@ async fn hung_store(testbed: &mut Testbed) -> Result<(), String> {
     Ok(())
 }
 
-async fn large_entry(testbed: &mut Testbed) -> Result<(), String> {
+async fn large_entry(testbed: &mut Slowed) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
     let keyspace =
         NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..NewKeyspace::new("large") };
@@ -221,7 +221,7 @@ async fn large_entry(testbed: &mut Testbed) -> Result<(), String> {
     wait_applied_by_all(testbed).await
 }
 
-async fn snapshot(testbed: &mut Testbed) -> Result<(), String> {
+async fn snapshot(testbed: &mut Slowed) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
     // With a short history, the snapshot holds little more than the last value.
     let set = client.admin().set_history("default", Duration::from_secs(1), false).await;
@@ -243,13 +243,13 @@ async fn snapshot(testbed: &mut Testbed) -> Result<(), String> {
     wait_applied_by_all(testbed).await
 }
 
-async fn stuttering(testbed: &mut Testbed) -> Result<(), String> {
+async fn stuttering(testbed: &mut Slowed) -> Result<(), String> {
     testbed.stutter(0, Duration::from_millis(100), Duration::from_millis(400))?;
     testbed.require_first_is_replaced().await
 }
 
 /// On a fast machine, the checked load alone stays below the limit.
-async fn starved(testbed: &mut Testbed) -> Result<(), String> {
+async fn starved(testbed: &mut Slowed) -> Result<(), String> {
     // With a client of their own, the writers leave the checked load's concurrency limit alone.
     let builder = Client::builder().seeds(ALL.map(|at| testbed.cluster.address(at).to_owned()));
     let client = builder.operation_timeout(STEP_TIMEOUT).connect_lazy();
@@ -266,7 +266,7 @@ async fn starved(testbed: &mut Testbed) -> Result<(), String> {
     Err(format!("no node starves under {} more writers", ROUNDS_MAX * WRITERS_PER_ROUND))
 }
 
-async fn pause(testbed: &mut Testbed) -> Result<(), String> {
+async fn pause(testbed: &mut Slowed) -> Result<(), String> {
     // With slow syncs, the pause begins during a probe of the disk.
     testbed.delay_syncs(&[0], "log", Some(Duration::from_millis(300)))?;
     sleep(Duration::from_secs(1)).await;
@@ -277,7 +277,7 @@ async fn pause(testbed: &mut Testbed) -> Result<(), String> {
     moves::caught_up(&mut testbed.cluster, 0).await
 }
 
-async fn mixed_timeouts(testbed: &mut Testbed) -> Result<(), String> {
+async fn mixed_timeouts(testbed: &mut Slowed) -> Result<(), String> {
     let (program, flag) = (testbed.operator.program.clone(), "--set=raft.election_timeout_max=10s");
     testbed.restart_as(0, &program, vec![flag.to_owned()]).await?;
     testbed.cluster.lead_all(0).await?;
@@ -297,12 +297,12 @@ async fn mixed_timeouts(testbed: &mut Testbed) -> Result<(), String> {
     testbed.cluster.cut(0, false).await
 }
 
-async fn blocked_log(testbed: &mut Testbed) -> Result<(), String> {
+async fn blocked_log(testbed: &mut Slowed) -> Result<(), String> {
     testbed.block_log(0).await?;
     testbed.crash(1).await
 }
 
-async fn stalled_watches(testbed: &mut Testbed) -> Result<(), String> {
+async fn stalled_watches(testbed: &mut Slowed) -> Result<(), String> {
     testbed.stall_watches(0, WATCHES).await?;
     for number in 0..8 {
         put_large(testbed.cluster.client(), number, 900_000).await?;
@@ -336,7 +336,7 @@ fn indexes(status: &NodeStatus) -> (u64, u64) {
 }
 
 /// Waits until every node has applied what any has applied now.
-async fn wait_applied_by_all(testbed: &mut Testbed) -> Result<(), String> {
+async fn wait_applied_by_all(testbed: &mut Slowed) -> Result<(), String> {
     let mut newest = 0;
     for at in ALL {
         testbed.cluster.wait_listening(at).await?;

@@ -34,7 +34,8 @@ const WATCH_WINDOW_BYTES: u32 = 64 << 10;
 /// Pause of an added writer after a failed put.
 const WRITER_BACKOFF: Duration = Duration::from_millis(100);
 
-pub(super) type Testbed = testbed::Testbed<Faults>;
+/// A testbed whose nodes can be made slow.
+pub(super) type Slowed = testbed::Testbed<Faults>;
 
 /// What keeps the nodes slow.
 pub(super) struct Faults {
@@ -49,7 +50,7 @@ pub(super) struct Faults {
     pub(super) replaced_after: Option<Duration>,
 }
 
-impl Testbed {
+impl Slowed {
     /// Starts a cluster that is not slow yet.
     pub(super) async fn with_faults(operator: Operator, settings: &[&str]) -> Result<Self, String> {
         let syncs = SlowSyncs::build(&operator.root)?;
@@ -65,7 +66,7 @@ impl Testbed {
         let (tasks, watches) = (JoinSet::new(), Vec::new());
         let faults =
             Faults { syncs, quota: None, tasks, pipe: None, watches, replaced_after: None };
-        Testbed::start(operator, setup, faults).await
+        Slowed::start(operator, setup, faults).await
     }
 
     /// Ends every slowness, except that of a log's reader.

@@ -9,7 +9,7 @@ use coracle_server_diagnosis::Problem;
 use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
 use crate::chaos::doctor::steps::{Steps, case};
-use crate::chaos::doctor::testbed::{Equipment, Layout, N3, Testbed};
+use crate::chaos::doctor::testbed::{Equipment, Equipped, Layout, N3};
 
 /// Time after which less than a quarter of a day is left.
 const MOST_OF_A_DAY_S: i64 = 20 * 3_600;
@@ -49,7 +49,7 @@ pub(super) const CASES: &[Case<Steps>] = &[
 ];
 
 /// Runs a command that replaces `node.pem`, and copies that file to every node.
-async fn renew(testbed: &Testbed, line: &str) -> Result<(), String> {
+async fn renew(testbed: &Equipped, line: &str) -> Result<(), String> {
     testbed.operator.run_line(line).await?;
     let file = testbed.operator.file("node.pem");
     (0..testbed.cluster.len()).try_for_each(|at| testbed.extras.install(at, &file))
