@@ -12,7 +12,7 @@ use coracle_client::{Error, ErrorKind, Keyspace, Operation, ShardId};
 use coracle_proto::limits::check_key;
 
 /// Maximum records of a batch. More would save little, and delay the shard's other writes.
-pub(crate) const RECORDS_MAX: usize = 512;
+const RECORDS_MAX: usize = 512;
 
 /// Maximum keys and values of a batch: a quarter of a log entry, which leaves room for the writes
 /// of other clients. A larger record is written singly.

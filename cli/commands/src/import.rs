@@ -1,9 +1,8 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
 //! can resume. `source` opens the file, `table` detects its format, `record` parses it,
-//! `read_ahead` queues the records, `writes` orders them, `sender` sends them, `pace` adapts that
-//! to the cluster, and `state` saves progress. `json_list`, `dynamodb` and `redis` parse the dumps
-//! of other stores, and `members` an application's JSON lines. `row_checks` refuses or warns of a
-//! row that may be misread.
+//! `read_ahead` queues the records, `writes` orders them, `sender` sends them, and `state` saves
+//! progress. `json_list`, `dynamodb` and `redis` parse the dumps of other stores, and `members` an
+//! application's JSON lines. `row_checks` refuses or warns of a row that may be misread.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
@@ -23,7 +22,6 @@ mod source;
 mod read_ahead;
 mod writes;
 mod sender;
-mod pace;
 mod repeats;
 #[cfg(test)]
 mod dump_tests;

@@ -21,6 +21,7 @@ pub mod slips;
 pub mod state;
 pub mod data;
 mod batcher;
+mod pace;
 pub mod import;
 pub mod export;
 pub mod delete_range;

@@ -6,9 +6,9 @@ use coracle_client::{Error, ErrorKind, Keyspace, Operation, Outcome};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::pace::{Pace, Turn};
 use super::record::{Lifetime, Record};
 use crate::batcher::{Batcher, Sent};
+use crate::pace::{Pace, Turn};
 
 /// Backoff after the client's own retries have failed.
 const BACKOFF: Duration = Duration::from_millis(250);

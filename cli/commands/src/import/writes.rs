@@ -18,7 +18,6 @@ use futures_util::stream::FuturesOrdered;
 use super::ImportState;
 use super::bad::BadRecords;
 use super::options::{ImportOptions, OnBad};
-use super::pace::Pace;
 use super::read_ahead::{self, ReadAhead};
 use super::record::{Parsed, Position, Record};
 use super::repeats::SeenKeys;
@@ -27,6 +26,7 @@ use super::table::has_export_columns;
 use crate::args::RecordFormat;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Progress, count, count_of};
+use crate::pace::Pace;
 use crate::state;
 
 /// Interval between state saves. Bounds the work that a resumed import repeats.

@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Operation, Outcome, Version};
 use futures_util::future::try_join_all;
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::admin::progress::now_ms;
-use crate::batcher::{self, Batcher, Sent};
+use crate::batcher::{Batcher, Sent};
 use crate::encoding::escape;
 use crate::failure::Failure;
+use crate::pace::Pace;
 
 use super::decide::{self, Fate, Item, Step};
 use super::plan::{Mode, Options};
@@ -25,7 +26,6 @@ use super::task::Pacer;
 /// Maximum records in flight: what one node's pipeline takes singly. Further ones wait here, where
 /// neither their timeout nor their time to live is running.
 const RECORDS_IN_FLIGHT_MAX: usize = 1_024;
-const _: () = assert!(batcher::RECORDS_MAX <= RECORDS_IN_FLIGHT_MAX);
 
 /// Timeout of one write. It bounds how late a time to live begins.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,7 +64,8 @@ pub(super) struct Writer {
     mode: Mode,
     dry_run: bool,
     pacer: Pacer,
-    permits: Semaphore,
+    /// Never gives up, because each call has its own [`Retries`].
+    in_flight: Pace,
     may_write_late: AtomicBool,
     may_undo_deletions: AtomicBool,
     samples: Mutex<Samples>,
@@ -123,7 +124,7 @@ impl Writer {
             mode: options.mode,
             dry_run: options.dry_run,
             pacer: Pacer::new(options.bytes_per_second),
-            permits: Semaphore::new(RECORDS_IN_FLIGHT_MAX),
+            in_flight: Pace::new(RECORDS_IN_FLIGHT_MAX, Duration::MAX),
             may_write_late: AtomicBool::new(false),
             may_undo_deletions: AtomicBool::new(false),
             samples: Mutex::default(),
@@ -285,23 +286,48 @@ impl Writer {
         Ok(counts)
     }
 
-    /// Takes the steps in one batch, or else singly.
+    /// Takes the steps of one shard, in batches of which two may be in flight at the present pace.
     async fn apply_group(
+        &self,
+        target: &Target,
+        mut group: &[(&Item, Step)],
+        on_mismatch: OnMismatch,
+    ) -> Result<Vec<Fate>, Failure> {
+        let mut fates = Vec::with_capacity(group.len());
+        while !group.is_empty() {
+            let (batch, rest) = group.split_at(group.len().min(self.in_flight.limit().div_ceil(2)));
+            fates.extend(self.apply_batch(target, batch, on_mismatch).await?);
+            group = rest;
+        }
+        Ok(fates)
+    }
+
+    /// Takes the steps in one batch, or else singly.
+    async fn apply_batch(
         &self,
         target: &Target,
         group: &[(&Item, Step)],
         on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
         let mut may_be_applied = false;
-        if group.len() > 1 {
-            let permits = self.permits.acquire_many(group.len() as u32).await;
-            let _permits = permits.expect("the semaphore is never closed");
+        if group.len() > 1
+            && let Some(turn) = self.in_flight.turn(group.len()).await
+        {
             let (operations, fates) = operations(group, target.now_ms());
             match target.batcher.send(operations, Some(WRITE_TIMEOUT)).await {
-                Sent::Applied => return Ok(fates),
-                Sent::Mismatch if on_mismatch == OnMismatch::Skip => return Ok(Vec::new()),
+                Sent::Applied => {
+                    turn.acknowledged();
+                    return Ok(fates);
+                }
+                Sent::Mismatch if on_mismatch == OnMismatch::Skip => {
+                    turn.acknowledged();
+                    return Ok(Vec::new());
+                }
                 Sent::Mismatch | Sent::No => {}
-                Sent::Failed(error) => may_be_applied = error.outcome() != Outcome::NotApplied,
+                Sent::Failed(error) => {
+                    turn.failed(Instant::now());
+                    may_be_applied = error.outcome() != Outcome::NotApplied;
+                }
             }
             self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
         }
@@ -320,10 +346,16 @@ impl Writer {
         step: Step,
         mut may_be_applied: bool,
     ) -> Result<Fate, Failure> {
-        let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let mut retries = Retries::new();
         loop {
-            let error = match target.send(item, step).await {
+            let turn = self.in_flight.turn(1).await.expect("a restore's pace never gives up");
+            let sent = target.send(item, step).await;
+            match &sent {
+                Ok(None) => drop(turn),
+                Ok(Some(_)) => turn.acknowledged(),
+                Err(_) => turn.failed(Instant::now()),
+            }
+            let error = match sent {
                 Ok(None) => return Ok(Fate::Expired),
                 Ok(Some(Cas::Applied(_))) => return Ok(step.fate()),
                 Ok(Some(Cas::Mismatch { current, .. })) => {

@@ -181,6 +181,29 @@ async fn a_batch_that_fails_spares_the_other_records() {
 }
 
 #[tokio::test]
+async fn batches_shrink_when_their_answers_are_slow() {
+    let fixture = Fixture::on(FakeCluster::shape().shards(1).start()).await;
+    fixture.put("users", "b", "new").await;
+    let (writer, mut batches) = (writer(&fixture), Vec::new());
+    tokio::time::pause();
+    for (round, delay_ms) in [0, 800, 0].into_iter().enumerate() {
+        let item = |n: usize| Item {
+            key: format!("{round}-{n}").into(),
+            value: "old".into(),
+            expiry: Expiry::Never,
+            is_erased: false,
+        };
+        fixture.cluster.delay(Duration::from_millis(delay_ms));
+        let items: [Item; 16] = std::array::from_fn(item);
+        let counts = writer.apply_all(&writer.targets[0], &items, &[Step::Put(None); 16]).await;
+        assert_eq!(counts.unwrap().restored, 16);
+        let requests = fixture.cluster.take_requests();
+        batches.push(requests.iter().filter(|it| it.method == "commit").count());
+    }
+    assert_eq!(batches, [1, 1, 2]);
+}
+
+#[tokio::test]
 async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
     let cluster = FakeCluster::shape().nodes(1).page_entries(7).start();
     let fixture = changed(Fixture::on(cluster).await).await;

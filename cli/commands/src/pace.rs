@@ -1,6 +1,6 @@
-//! Paces an import by its cluster: lowers the number of writes in flight when answers are slow or
-//! refusals, raises it while they are quick, and notices when the cluster makes no progress. Each
-//! record of a batch counts as a write.
+//! Paces an import or a restore by its cluster: lowers the number of writes in flight when answers
+//! are slow or refusals, raises it while they are quick, and notices when the cluster makes no
+//! progress. Each record of a batch counts as a write.
 //!
 //! The client has a limit of its own for each node. That one is too high for nodes that share a
 //! busy machine, and time spent waiting for it counts against a call's timeout.
@@ -27,8 +27,8 @@ const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// How long a record may keep a rate limit in debt: its cost at the lowest limit.
 const DEBT_PER_RECORD: Duration = Duration::from_secs(1);
 
-/// The gate through which every attempt of an import passes, including retries.
-pub(super) struct Pace {
+/// The gate through which every attempt of a run passes, including retries.
+pub(crate) struct Pace {
     /// Held by the attempt that is next.
     queue: tokio::sync::Mutex<()>,
     /// Tells that attempt when another has ended.
@@ -49,7 +49,7 @@ struct State {
 }
 
 /// The right to make one attempt.
-pub(super) struct Turn<'a> {
+pub(crate) struct Turn<'a> {
     pace: &'a Pace,
     records: usize,
     started: Instant,
@@ -58,7 +58,7 @@ pub(super) struct Turn<'a> {
 impl Pace {
     /// Creates a gate for at most `concurrency` records at a time. It closes once the cluster has
     /// acknowledged nothing for `patience`.
-    pub(super) fn new(concurrency: usize, patience: Duration) -> Pace {
+    pub(crate) fn new(concurrency: usize, patience: Duration) -> Pace {
         let now = Instant::now();
         let limit = InFlightLimit::new(concurrency, now);
         let state =
@@ -68,13 +68,13 @@ impl Pace {
     }
 
     /// Returns the number of records that may be in flight now, which is at least 1.
-    pub(super) fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         self.state().limit.writes
     }
 
-    /// Waits for a turn to send `records`, in order of arrival. Returns `None` once the import has
+    /// Waits for a turn to send `records`, in order of arrival. Returns `None` once the run has
     /// given up, or if they exceed the limit.
-    pub(super) async fn turn(&self, records: usize) -> Option<Turn<'_>> {
+    pub(crate) async fn turn(&self, records: usize) -> Option<Turn<'_>> {
         let _next = self.queue.lock().await;
         loop {
             {
@@ -92,14 +92,14 @@ impl Pace {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic ends the import.
+        // A panic ends the run.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Turn<'_> {
     /// Ends an attempt that was acknowledged.
-    pub(super) fn acknowledged(self) {
+    pub(crate) fn acknowledged(self) {
         let (mut state, now) = (self.pace.state(), Instant::now());
         state.progress_at = now;
         state.paid_at = state.paid_at.max(now + DEBT_PER_RECORD * (self.records as u32 - 1));
@@ -108,7 +108,7 @@ impl Turn<'_> {
 
     /// Notes that a rate limit has refused the attempt. A limit admits a whole batch and then
     /// nothing until that is paid for, so this wait counts as progress.
-    pub(super) fn note_rate_limit(&self) {
+    pub(crate) fn note_rate_limit(&self) {
         let mut state = self.pace.state();
         if self.started < state.paid_at {
             state.progress_at = state.progress_at.max(self.started);
@@ -116,10 +116,12 @@ impl Turn<'_> {
     }
 
     /// Ends an attempt that is worth repeating, for a record that has been waiting `since` then.
-    pub(super) fn failed(self, since: Instant) {
+    pub(crate) fn failed(self, since: Instant) {
         let mut state = self.pace.state();
         // Judged by the attempt's start, so that an import which was suspended tries once more.
-        if self.started >= state.progress_at.max(since) + self.pace.patience {
+        if self.started.checked_duration_since(state.progress_at.max(since))
+            >= Some(self.pace.patience)
+        {
             state.has_given_up = true;
         }
         state.limit.lower(self.started, Instant::now());
