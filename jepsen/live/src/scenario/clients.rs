@@ -17,7 +17,6 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::Client;
@@ -29,9 +28,10 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 use crate::cluster::process::{Cluster, Setup};
-use crate::testbed::block_on;
 use crate::testbed::driver::{self, Driver, Mode};
 use crate::testbed::leaders::kill;
+use crate::testbed::servers::Servers;
+use crate::testbed::{Testbed, block_on};
 use consumers::Consumers;
 use drivers::{Counts, Drivers, Load, Report};
 use memory::MemoryCluster;
@@ -53,9 +53,6 @@ const CONTROL_ROUNDS_MAX: u64 = 10;
 /// machine a read may arrive too late to be stale.
 const CONTROL_LAG_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum violations printed per rule.
-const REPORTED_MAX: usize = 5;
-
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -74,9 +71,9 @@ pub struct Options {
     /// Random seed for calls, faults and victims
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// The languages that have a client.
@@ -119,38 +116,41 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     }
     let chosen = rules::choose(opts.rules.as_deref().unwrap_or_default())?;
     let has_all_parts = opts.rules.is_none() && opts.only != Some(Language::Rust);
-    block_on(async {
-        let (began, mut passed) = (Instant::now(), true);
+    let setup = Setup { nodes: 3, shards: 4, ..Setup::default() };
+    opts.servers.run("clients", setup, async |testbed| {
+        rules::check(testbed, opts.rule_modes(), &chosen).await?;
         if has_all_parts {
-            let memory = MemoryCluster::start().await?;
-            let admin = memory.fake.client().await;
-            // In turn, because both clusters run on this thread, and would delay each other.
-            passed &= conform(opts, "in memory", &admin, &memory.address_map).await?;
-            passed &= with_lag(opts).await?;
+            on_processes(testbed, opts).await?;
+            in_memory(testbed, opts).await?;
         }
-
-        let program = opts.program.clone();
-        let setup = Setup { program, nodes: 3, shards: 4, ..Setup::default() };
-        let mut cluster = Cluster::start_with(setup).await?;
-        let nodes: BTreeMap<_, _> =
-            cluster.addresses().into_iter().map(|node| (node.clone(), node)).collect();
-        passed &= rules::check(&cluster, opts.rule_modes(), &chosen).await?;
-        if has_all_parts {
-            passed &= conform(opts, "on processes", cluster.client(), &nodes).await?;
-            passed &= with_kills(opts, &mut cluster, &nodes).await?;
-        }
-        println!("{} after {:.0} s", verdict(passed), began.elapsed().as_secs_f64());
-        Ok(passed)
+        Ok(())
     })
+}
+
+async fn on_processes(testbed: &mut Testbed, opts: &Options) -> Result<(), String> {
+    let admin = testbed.cluster.client().clone();
+    let nodes: BTreeMap<_, _> =
+        testbed.cluster.addresses().into_iter().map(|node| (node.clone(), node)).collect();
+    conform(testbed, opts, "on processes", &admin, &nodes).await?;
+    with_kills(testbed, opts, &nodes).await
+}
+
+async fn in_memory(testbed: &mut Testbed, opts: &Options) -> Result<(), String> {
+    let memory = MemoryCluster::start().await?;
+    let admin = memory.fake.client().await;
+    // In turn, because both clusters run on this thread, and would delay each other.
+    conform(testbed, opts, "in memory", &admin, &memory.address_map).await?;
+    with_lag(testbed, opts).await
 }
 
 /// Runs the conformance checks from every language.
 async fn conform(
+    testbed: &mut Testbed,
     opts: &Options,
     place: &str,
     admin: &Client,
     nodes: &BTreeMap<String, String>,
-) -> Result<bool, String> {
+) -> Result<(), String> {
     let runs = opts.modes().iter().map(|mode| async move {
         let (driver, name, began) = (Driver::start(*mode, nodes)?, mode.name(), Instant::now());
         let mut checks = Vec::new();
@@ -162,50 +162,57 @@ async fn conform(
             true => format!("{} checks in {:.0} s", checks.len(), began.elapsed().as_secs_f64()),
             false => checks.pop().unwrap_or_default(),
         };
-        println!("{}: {name}, conformance {place}: {result}", verdict(passed));
-        driver.finish().await.map(|()| passed)
+        let claim = format!("{name} conforms {place}: {result}");
+        Ok::<_, String>((claim, passed, driver.finish().await))
     });
-    let results: Result<Vec<bool>, String> = join_all(runs).await.into_iter().collect();
-    Ok(!results?.contains(&false))
+    for run in join_all(runs).await {
+        let (claim, passed, finished) = run?;
+        testbed.require(&claim, passed);
+        finished?;
+    }
+    Ok(())
 }
 
 /// Runs the workloads and the negative control in memory, where every follower lags.
-async fn with_lag(opts: &Options) -> Result<bool, String> {
+async fn with_lag(testbed: &mut Testbed, opts: &Options) -> Result<(), String> {
     let memory = MemoryCluster::start().await?;
     memory.set_lag(LAG);
     let admin = memory.fake.client().await;
     let drivers = Drivers::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
-    let passed = async {
+    let steps = async {
         let calls = CALLS_PER_STEP * if opts.quick { 2 } else { 10 };
-        let mut passed = check_at_lag(opts, &drivers, LAG, calls).await?;
-        let Some(lag) = control(opts, &memory, &drivers).await? else { return Ok(false) };
+        check_at_lag(testbed, opts, &drivers, LAG, calls).await?;
+        let Some(lag) = control(testbed, opts, &memory, &drivers).await? else { return Ok(()) };
         // Only this lag is known to expose a defective client. It cannot replace the short one,
         // because a follower that lags so far may refuse every read with a mark.
         if lag > LAG {
-            passed &= check_at_lag(opts, &drivers, lag, CONTROL_CALLS).await?;
+            check_at_lag(testbed, opts, &drivers, lag, CONTROL_CALLS).await?;
         }
-        Ok::<_, String>(passed)
+        Ok::<_, String>(())
     };
-    let passed = passed.await;
+    let done = steps.await;
     // A failed driver explains any other error.
-    drivers.finish().await.and(passed)
+    drivers.finish().await.and(done)
 }
 
-/// Returns whether the intact clients pass. The followers must already lag by `lag`.
+/// Checks the intact clients. The followers must already lag by `lag`.
 async fn check_at_lag(
+    testbed: &mut Testbed,
     opts: &Options,
     drivers: &Drivers,
     lag: Duration,
     calls: u64,
-) -> Result<bool, String> {
+) -> Result<(), String> {
     let load = drivers.load(&format!("lag{}", lag.as_millis()), false).await?;
     let reports = load.run(opts.seed, load.advance(calls)).await?;
-    Ok(print_reports(&format!("followers lag by {lag:?}"), &reports))
+    judge(testbed, &format!("followers lag by {lag:?}"), &reports);
+    Ok(())
 }
 
 /// Raises the lag until each check has found violations in each language's defective client.
-/// Returns that lag, which stays set, or `None` if a check finds nothing.
+/// Returns that lag, which stays set, or `None` if a check finds nothing, which is a violation.
 async fn control(
+    testbed: &mut Testbed,
     opts: &Options,
     memory: &MemoryCluster,
     drivers: &Drivers,
@@ -222,26 +229,25 @@ async fn control(
             }
         }
         if found == expected {
-            println!(
-                "PASS: the negative control violates every rule in every language, lag {lag:?}"
-            );
+            testbed.say(&format!("the negative control violates every rule at a lag of {lag:?}"));
             return Ok(Some(lag));
         }
         lag = CONTROL_LAG_MAX.min(lag * 2);
         memory.set_lag(lag);
     }
     for (name, rule) in expected.difference(&found) {
-        println!("FAIL: {name}, the negative control does not violate: {rule}");
+        testbed.violation(format!("{name}, the negative control does not violate: {rule}"));
     }
     Ok(None)
 }
 
 /// Runs the workloads on real processes while leaders are killed.
 async fn with_kills(
+    testbed: &mut Testbed,
     opts: &Options,
-    cluster: &mut Cluster,
     nodes: &BTreeMap<String, String>,
-) -> Result<bool, String> {
+) -> Result<(), String> {
+    let cluster = &mut testbed.cluster;
     let drivers = Drivers::start(opts.modes(), cluster.client().clone(), nodes, opts.seed).await?;
     let seeds = cluster.addresses().join(",");
     let mut consumers = Consumers::start(opts.modes(), cluster.client().clone(), &seeds).await?;
@@ -254,8 +260,9 @@ async fn with_kills(
     let reports = reports.await;
     let reports = drivers.finish().await.and(reports)?;
     let faults = format!("{kills} leaders killed");
-    let passed = print_reports(&faults, &reports) & consumers.check(&faults).await;
-    cluster.unexpected_exit().map_or(Ok(passed), Err)
+    judge(testbed, &faults, &reports);
+    consumers.check(testbed, &faults).await;
+    Ok(())
 }
 
 /// Kills leaders one after the other. Every language makes progress before and after each kill.
@@ -274,27 +281,18 @@ async fn kill_leaders(
     load.advance(CALLS_PER_STEP).await
 }
 
-/// Prints the reports, and returns whether they are free of violations.
-fn print_reports(faults: &str, reports: &[Report]) -> bool {
-    let is_clean = |report: &Report| report.violations.iter().all(|(_, found)| found.is_empty());
+/// Prints the reports, and records their violations.
+fn judge(testbed: &mut Testbed, faults: &str, reports: &[Report]) {
     for report in reports {
+        let name = report.mode.name();
         let Counts { calls, lost_answers, follower_reads } = report.counts;
-        println!(
-            "{}: {}, {faults}, {lost_answers} answers lost: {} increments, {} register calls, {} \
+        testbed.say(&format!(
+            "{name}, {faults}, {lost_answers} answers lost: {} increments, {} register calls, {} \
              reads with a mark ({follower_reads} answers from followers)",
-            verdict(is_clean(report)),
-            report.mode.name(),
-            calls.increments,
-            calls.register_calls,
-            calls.marked_reads,
-        );
+            calls.increments, calls.register_calls, calls.marked_reads,
+        ));
         for (rule, found) in &report.violations {
-            found.iter().take(REPORTED_MAX).for_each(|line| println!("  {rule}: {line}"));
+            testbed.check(&format!("{name}, {faults}: {rule}"), found);
         }
     }
-    reports.iter().all(is_clean)
-}
-
-fn verdict(passed: bool) -> &'static str {
-    if passed { "PASS" } else { "FAIL" }
 }

@@ -19,7 +19,7 @@ use tokio::process::{Child, ChildStdout};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::verdict;
+use crate::testbed::Testbed;
 use crate::testbed::driver::Mode;
 
 /// The keyspace that the programs watch.
@@ -101,9 +101,10 @@ impl Consumers {
         }
     }
 
-    /// Waits for all that was acknowledged, prints the results, and returns whether they are good.
-    pub(super) async fn check(self, faults: &str) -> bool {
-        let (deadline, mut passed) = (Instant::now() + ARRIVAL_DEADLINE, true);
+    /// Waits for all that was acknowledged, and records a violation for each program that misses
+    /// something.
+    pub(super) async fn check(self, testbed: &mut Testbed, faults: &str) {
+        let deadline = Instant::now() + ARRIVAL_DEADLINE;
         for program in &self.programs {
             while program.violation(&self.written).is_some()
                 && program.seen.lock().failure.is_none()
@@ -111,14 +112,11 @@ impl Consumers {
             {
                 sleep(PAUSE).await;
             }
-            let violation = program.violation(&self.written);
-            let (name, is_good) = (program.mode.name(), violation.is_none());
+            let name = program.mode.name();
             let (keys, tasks) = (self.written.len(), program.pushed.len());
-            let result = violation.unwrap_or_else(|| format!("{keys} changes, {tasks} tasks"));
-            println!("{}: {name}, feed and queue, {faults}: {result}", verdict(is_good));
-            passed &= is_good;
+            let claim = format!("{name}, {faults}: {keys} changes and {tasks} tasks arrive");
+            testbed.check(&claim, program.violation(&self.written).as_slice());
         }
-        passed
     }
 
     /// A write that fails may arrive or not.

@@ -36,6 +36,7 @@ use tonic::transport::Channel;
 
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::dial;
+use crate::testbed::Testbed;
 use crate::testbed::driver::{Driver, Mode};
 use case::{ANY_PORT, Case, Checked, KEYSPACE, QUEUE, Stop, merged, put};
 use relay::{Call, Relay};
@@ -187,13 +188,13 @@ pub(super) fn choose(names: &[String]) -> Result<Vec<&'static Rule>, String> {
     if names.is_empty() { Ok(RULES.iter().collect()) } else { names.iter().map(find).collect() }
 }
 
-/// Runs the cases in each language, prints the table, and returns whether none has failed.
+/// Runs the cases in each language, and prints the table. A failed case is a violation.
 pub(super) async fn check(
-    cluster: &Cluster,
+    testbed: &mut Testbed,
     modes: &[Mode],
     rules: &[&Rule],
-) -> Result<bool, String> {
-    let (began, suite) = (Instant::now(), Suite::prepare(cluster).await?);
+) -> Result<(), String> {
+    let suite = Suite::prepare(&testbed.cluster).await?;
     let columns = try_join_all(modes.iter().map(|mode| suite.check(*mode, rules))).await?;
     let print = |first: &str, cells: Vec<&str>| {
         let cells: Vec<String> = cells.iter().map(|cell| format!("{cell:9}")).collect();
@@ -205,13 +206,9 @@ pub(super) async fn check(
     }
     let count = |cell| columns.iter().flat_map(Column::values).filter(|it| **it == cell).count();
     let [passed, failed, skipped] = ["pass", "FAIL", "skipped"].map(count);
-    println!(
-        "{}: the rules of a client: {passed} cases passed, {failed} failed and {skipped} skipped \
-         in {:.0} s",
-        if failed == 0 { "PASS" } else { "FAIL" },
-        began.elapsed().as_secs_f64(),
-    );
-    Ok(failed == 0)
+    let counts = format!("{passed} cases passed, {failed} failed and {skipped} skipped");
+    testbed.require(&format!("the clients follow the rules: {counts}"), failed == 0);
+    Ok(())
 }
 
 impl Suite {
