@@ -14,9 +14,8 @@ use std::time::Duration;
 use coracle_client::Client;
 
 use crate::cluster::balancer::Balancer;
-use crate::cluster::process::server_binary;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{block_on, conclude};
+use crate::testbed::{Testbed, in_directory};
 use pods::{Child, NODES, Pods, until};
 
 /// Prepares the namespaces, then runs its arguments. `$0` is the hosts file.
@@ -54,10 +53,14 @@ pub struct Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(options: &Options) -> Result<bool, String> {
-    match &options.inside {
-        Some(dir) => block_on(measure(options, dir)),
-        None => run_in_namespaces(options),
-    }
+    let Some(dir) = &options.inside else { return run_in_namespaces(options) };
+    in_directory("restart", options.program.clone(), None, async |operator| {
+        let pods = Pods::new(dir)?;
+        let setup = pods.setup(&operator.root, &options.stop_delay);
+        let mut testbed = Testbed::start(operator, setup, ()).await?;
+        let done = steps(&mut testbed, pods, options.rounds, &python(options, dir)).await;
+        Ok(testbed.finish(done))
+    })
 }
 
 fn run_in_namespaces(options: &Options) -> Result<bool, String> {
@@ -81,9 +84,8 @@ fn run_in_namespaces(options: &Options) -> Result<bool, String> {
     if status.success() {
         return Ok(true);
     }
-    // The nodes' directories exist only if the namespaces could be set up.
-    let has_run = dir.join("pod-0").exists();
-    println!("the logs are in {}", scratch.keep().display());
+    // The hosts file is written only if the namespaces could be set up.
+    let has_run = fs::metadata(&hosts).is_ok_and(|file| file.len() > 0);
     if has_run { Ok(false) } else { Err("the test needs unshare, mount and ip".to_owned()) }
 }
 
@@ -99,9 +101,12 @@ fn succeed(command: &mut Command) -> Result<(), String> {
     }
 }
 
-async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
-    let program = server_binary(options.program.clone())?;
-    let mut pods = Pods::start(program, dir, &options.stop_delay).await?;
+async fn steps(
+    testbed: &mut Testbed,
+    mut pods: Pods,
+    rounds: u8,
+    python: &Path,
+) -> Result<(), String> {
     let balancer = Balancer::start(NODES, REACTION_TIME).await?;
     for pod in 0..NODES {
         balancer.watch(pod, pods.backend(pod));
@@ -111,15 +116,15 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
     let client = Client::builder().seeds(seeds).connect().await;
     let client = client.map_err(|error| format!("connect: {error}"))?;
     let load = CheckedLoad::start(&client, LoadShape::LIGHT).await?;
-    let output = dir.join("plain-calls.txt");
-    let mut plain = start_plain_calls(&python(options, dir), balancer.address(), &output)?;
+    let output = testbed.operator.file("plain-calls.txt");
+    let mut plain = start_plain_calls(python, balancer.address(), &output)?;
     let read = || fs::read_to_string(&output).unwrap_or_default();
     until("the plain calls begin", || read().contains("ready")).await?;
 
-    for round in 1..=options.rounds {
+    for round in 1..=rounds {
         load.enter(&format!("round {round}"));
         for pod in 0..NODES {
-            pods.replace(pod, round).await?;
+            pods.replace(&mut testbed.cluster, pod, round).await?;
             balancer.watch(pod, pods.backend(pod));
             until("the balancer uses the new address", || balancer.is_complete()).await?;
         }
@@ -129,10 +134,15 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
     plain.wait("the plain calls end").await?;
     let report = load.stop().await?;
     report.print_phases(REPORTED_MAX);
-    println!("{} acknowledged writes lost", report.lost.len());
+    let problems: Vec<String> = report.problems().cloned().collect();
+    testbed.check("every request succeeds, and its answer is right", &problems);
+    testbed.check("no acknowledged write is lost", &report.lost);
     let printed = read();
-    printed.lines().skip(1).take(REPORTED_MAX).for_each(|line| println!("plain gRPC: {line}"));
-    Ok(conclude(report.is_clean() && !printed.contains("failed")))
+    for line in printed.lines().skip(1).take(REPORTED_MAX) {
+        testbed.say(&format!("plain gRPC: {line}"));
+    }
+    testbed.require("no plain call fails", !printed.contains("failed"));
+    Ok(())
 }
 
 /// Starts the plain calls, which continue until their standard input ends.

@@ -39,24 +39,23 @@ impl Drop for Child {
     }
 }
 
-/// The servers and their current addresses.
+/// The servers' current addresses.
 pub(super) struct Pods {
-    cluster: Cluster,
     hosts: PathBuf,
     addresses: [Ipv4Addr; NODES],
 }
 
 impl Pods {
-    /// Starts all pods at their first addresses. They form a cluster by themselves.
-    pub(super) async fn start(
-        program: PathBuf,
-        dir: &Path,
-        stop_delay: &str,
-    ) -> Result<Pods, String> {
+    /// Points the names at their first addresses, in the hosts file in `dir`.
+    pub(super) fn new(dir: &Path) -> Result<Pods, String> {
         let (hosts, addresses) = (hosts_file(dir), std::array::from_fn(|pod| address(pod, 0)));
         write_hosts(&hosts, &addresses)?;
+        Ok(Pods { hosts, addresses })
+    }
+
+    /// Returns the setup of nodes that form a cluster by themselves, with their files in `dir`.
+    pub(super) fn setup(&self, dir: &Path, stop_delay: &str) -> Setup {
         let mut setup = Setup {
-            program: Some(program),
             nodes: NODES,
             settings: vec![
                 format!("cluster.bootstrap_expect={NODES}"),
@@ -68,8 +67,8 @@ impl Pods {
             stays_empty: true,
             ..Setup::default()
         };
-        for (pod, address) in addresses.into_iter().enumerate() {
-            let (own, dir) = (name(pod), dir.join(format!("pod-{pod}")));
+        for (pod, address) in self.addresses.into_iter().enumerate() {
+            let (own, dir) = (name(pod), dir.join(format!("n{}", pod + 1)));
             let log = dir.with_extension("log");
             setup.envs.push(NodeEnv { address, dir, log, wrapper: Vec::new() });
             setup.join.push(format!("{own}:7500"));
@@ -78,7 +77,7 @@ impl Pods {
                 format!("--peer-advertise={own}:7500"),
             ]);
         }
-        Ok(Pods { cluster: Cluster::start_with(setup).await?, hosts, addresses })
+        setup
     }
 
     /// Returns a pod's current addresses.
@@ -88,12 +87,17 @@ impl Pods {
     }
 
     /// Stops a pod cleanly, points its name at its address of this round, and starts it there.
-    pub(super) async fn replace(&mut self, pod: usize, round: u8) -> Result<(), String> {
-        self.cluster.terminate(pod).await?;
+    pub(super) async fn replace(
+        &mut self,
+        cluster: &mut Cluster,
+        pod: usize,
+        round: u8,
+    ) -> Result<(), String> {
+        cluster.terminate(pod).await?;
         self.addresses[pod] = address(pod, round);
         write_hosts(&self.hosts, &self.addresses)?;
-        self.cluster.set_address(pod, self.addresses[pod]);
-        self.cluster.restart(pod)
+        cluster.set_address(pod, self.addresses[pod]);
+        cluster.restart(pod)
     }
 }
 
