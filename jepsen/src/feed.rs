@@ -15,12 +15,8 @@ pub enum Test {
 
 /// Runs a test, prints the results, and returns whether it passed.
 pub fn run(test: &Test) -> Result<bool, String> {
-    let checks = match test {
-        Test::SlowReader(options) => slow_reader::run(options)?,
-        Test::NearCache(options) => return near_cache::run(options),
-    };
-    for (holds, point) in &checks {
-        println!("{}  {point}", if *holds { "PASS" } else { "FAIL" });
+    match test {
+        Test::SlowReader(options) => slow_reader::run(options),
+        Test::NearCache(options) => near_cache::run(options),
     }
-    Ok(checks.iter().all(|(holds, _)| *holds))
 }

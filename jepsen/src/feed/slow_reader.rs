@@ -6,7 +6,6 @@
 //! readers. A watch by plain gRPC ends with `OVERLOADED`, which the Rust client hides by resuming.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,9 +13,10 @@ use coracle_client::admin::NewKeyspace;
 use coracle_client::subscription::{Message, NewSubscription};
 use coracle_client::{Client, Error, ErrorKind, Event, Version, WatchStream};
 use coracle_jepsen_check::trace::{Detail, Trace};
-use coracle_jepsen_live::cluster::process::{Cluster, Setup};
-use coracle_jepsen_live::testbed::block_on;
+use coracle_jepsen_live::cluster::process::Setup;
 use coracle_jepsen_live::testbed::memory::MemorySampler;
+use coracle_jepsen_live::testbed::servers::Servers;
+use coracle_jepsen_live::testbed::{Testbed, conclude};
 use coracle_proto::feed::UNREAD_MAX;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
@@ -56,18 +56,22 @@ pub struct Options {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(150..))]
     pub pause: Option<u64>,
     /// Run in virtual time, without the checks of memory and plain gRPC
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["program", "set"])]
     pub simulated: bool,
-    /// Server binary (default: `coracle` next to this binary)
-    #[arg(long, value_name = "FILE", conflicts_with = "simulated")]
-    pub program: Option<PathBuf>,
+    /// The servers under test.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
-/// Runs the test; returns each check with its result.
-pub(super) fn run(options: &Options) -> Result<Vec<(bool, String)>, String> {
+/// Runs the test, prints the results, and returns whether it passed.
+pub(super) fn run(options: &Options) -> Result<bool, String> {
     let pause = |default| Duration::from_secs(options.pause.unwrap_or(default));
     if !options.simulated {
-        return block_on(on_processes(options.program.clone(), pause(400)));
+        // A small budget, so that caches have stopped growing when the baseline ends.
+        let settings = vec!["storage.memory_budget=96MiB".to_owned()];
+        let setup = Setup { nodes: 3, shards: 4, settings, ..Setup::default() };
+        let steps = async |testbed: &mut Testbed| on_processes(testbed, pause(400)).await;
+        return options.servers.run("slow-reader", setup, steps);
     }
     coracle_raft::runtime::seed_thread(Some(1));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -75,7 +79,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<(bool, String)>, String> {
     runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(simulated(pause(3_600)))
 }
 
-async fn simulated(pause: Duration) -> Result<Vec<(bool, String)>, String> {
+async fn simulated(pause: Duration) -> Result<bool, String> {
     let settings = Settings {
         nodes: 3,
         shards: 2,
@@ -94,17 +98,15 @@ async fn simulated(pause: Duration) -> Result<Vec<(bool, String)>, String> {
     let readers = Readers::open(&reader).await?;
     let mut written = write(&writer, FILL, FAST).await?;
     written.extend(write(&writer, pause - FILL, SLOW).await?);
-    Ok(readers.check(&written).await)
+    let checks = readers.check(&written).await;
+    for (holds, point) in &checks {
+        println!("{}: {point}", if *holds { "ok" } else { "WRONG" });
+    }
+    Ok(conclude(checks.iter().all(|(holds, _)| *holds)))
 }
 
-async fn on_processes(
-    program: Option<PathBuf>,
-    pause: Duration,
-) -> Result<Vec<(bool, String)>, String> {
-    // A small budget, so that caches have stopped growing when the baseline ends.
-    let settings = vec!["storage.memory_budget=96MiB".to_owned()];
-    let setup = Setup { program, nodes: 3, shards: 4, settings, ..Setup::default() };
-    let cluster = Cluster::start_with(setup).await?;
+async fn on_processes(testbed: &mut Testbed, pause: Duration) -> Result<(), String> {
+    let cluster = &testbed.cluster;
     let (writer, memory) = (cluster.client(), MemorySampler::start());
     (0..cluster.len()).for_each(|at| memory.set(at, cluster.pid(at)));
     create_keyspace(writer).await?;
@@ -121,10 +123,16 @@ async fn on_processes(
     let mut checks = vec![(grown <= NODE_BYTES_MAX, point)];
     match pause >= UNREAD_MAX + HISTORY {
         true => checks.push(within("plain gRPC", check_plain(plain)).await),
-        false => println!("the pause is too short to check OVERLOADED"),
+        false => testbed.say("the pause is too short to check OVERLOADED"),
     }
     checks.extend(readers.check(&written).await);
-    Ok(checks)
+    for (holds, point) in checks {
+        match holds {
+            true => testbed.say(&format!("ok: {point}")),
+            false => testbed.violation(point),
+        }
+    }
+    Ok(())
 }
 
 async fn create_keyspace(client: &Client) -> Result<(), String> {

@@ -48,7 +48,7 @@ pub struct Servers {
 
 impl Servers {
     /// Runs `steps` on a new cluster, prints the verdict, and returns it.
-    pub(crate) fn run(
+    pub fn run(
         &self,
         name: &str,
         mut setup: Setup,
