@@ -20,7 +20,7 @@ use crate::page;
 use crate::peer::redis::Redis;
 use crate::results::Results;
 use crate::rounds::{self, KEYS, RoundsOptions, turns};
-use crate::testbed::{SHARDS, preload};
+use crate::systems::{SHARDS, preload};
 use crate::workload::{Mix, Workload};
 use plan::{CHANGE_BYTES, CHANGES, FIGURES, Figures, LOADS, Library, Load, Timing};
 use programs::Programs;

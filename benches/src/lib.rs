@@ -17,7 +17,7 @@ pub mod binding;
 pub mod load;
 pub mod limit;
 pub mod stages;
-pub mod testbed;
+pub mod systems;
 pub mod rounds;
 pub mod suite;
 pub mod overload;

@@ -32,7 +32,7 @@ use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
 use coracle_benches::scale::{self, IdleOptions, ScaleOptions};
 use coracle_benches::stages;
-use coracle_benches::testbed::{TestbedOptions, scan};
+use coracle_benches::systems::{SystemsOptions, scan};
 use coracle_benches::versus::{self, GreedyOptions, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
@@ -438,7 +438,7 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
 
 async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, args.keys, 256, 1)?;
-    let opts = TestbedOptions { program: program(args.program)?, dir: args.dir, workload };
+    let opts = SystemsOptions { program: program(args.program)?, dir: args.dir, workload };
     let window = Duration::from_secs(args.seconds);
     let overload = Overload { rounds: args.rounds, window };
     let mut results = Results::default();

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::load::{self, LoadOptions, read_all};
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::testbed::{SHARDS, Testbed, TestbedOptions, cluster_options, preload};
+use crate::systems::{ComparedSystems, SHARDS, SystemsOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The start of the cells of Coracle's own clients.
@@ -71,7 +71,7 @@ impl Overload {
     /// Measures a new cluster.
     pub async fn run(
         self,
-        opts: &TestbedOptions,
+        opts: &SystemsOptions,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
@@ -85,14 +85,14 @@ impl Overload {
         Ok(())
     }
 
-    /// Measures Coracle and etcd in a testbed, which saves the preload.
+    /// Measures the Coracle and etcd that already run, which saves the preload.
     pub async fn run_on(
         self,
-        testbed: &Testbed,
+        systems: &ComparedSystems,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        let Testbed { cluster, coracle, etcd, etcd_callers, workload, .. } = testbed;
+        let ComparedSystems { cluster, coracle, etcd, etcd_callers, workload, .. } = systems;
         self.measure_coracle(cluster, coracle, workload, results, progress).await?;
         let system =
             with_timeouts(etcd_callers, etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd));

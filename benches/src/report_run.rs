@@ -15,7 +15,7 @@ use crate::report;
 use crate::results::{Quantile, Results};
 use crate::rounds::RoundsOptions;
 use crate::suite::{self, IDLE_NODES, IDLE_SHARDS, Suite, Timing};
-use crate::testbed::{Testbed, TestbedOptions};
+use crate::systems::{ComparedSystems, SystemsOptions};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The rows of the table `peers`: label, and start of the cells.
@@ -94,7 +94,7 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     };
     let timing = Timing { rounds: args.run.rounds(timing.rounds, timing.rounds), ..timing };
     let keys = args.keys.unwrap_or(keys);
-    let opts = TestbedOptions {
+    let opts = SystemsOptions {
         program: program(args.run.program.clone())?,
         dir: args.run.dir.clone(),
         workload: Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?,
@@ -106,9 +106,9 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let runs = |part: Part| args.only.is_none_or(|only| only == part);
     let (page, mut results) = (&args.run.page, Results::to_file(&args.rows)?);
     if runs(Part::Peers) || runs(Part::Overload) {
-        let testbed = Testbed::start(&opts, progress).await?;
+        let systems = ComparedSystems::start(&opts, progress).await?;
         if runs(Part::Peers) {
-            Suite { testbed: &testbed, timing, results: &mut results, progress }.run().await?;
+            Suite { systems: &systems, timing, results: &mut results, progress }.run().await?;
             results.check_responses()?;
             let versions = format!("Beside {}, and Valkey {}.", Etcd::version(), Redis::number());
             let failures = results.failures_text();
@@ -117,7 +117,7 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         }
         if runs(Part::Overload) {
             let overload = Overload { rounds: timing.rounds, window: timing.overload };
-            overload.run_on(&testbed, &mut results, progress).await?;
+            overload.run_on(&systems, &mut results, progress).await?;
             results.check_responses()?;
             if let Some(text) = overload::text(&results) {
                 page.publish("overload", &text)?;

@@ -21,7 +21,7 @@ use crate::page::{self, NONE};
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::rounds::{RoundsOptions, announced, turns};
-use crate::testbed::preload;
+use crate::systems::preload;
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The sizes of the clusters.

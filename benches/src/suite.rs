@@ -1,4 +1,4 @@
-//! Runs the rounds of a report: every cell in turn, with compared systems back to back. `testbed`
+//! Runs the rounds of a report: every cell in turn, with compared systems back to back. `systems`
 //! starts the systems and `report_run` publishes the results.
 
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::report::{Row, cores};
 use crate::results::Results;
 use crate::rounds::announced;
 use crate::stages::{self, ClusterStats};
-use crate::testbed::{Testbed, TestbedOptions, cluster_options, scan};
+use crate::systems::{ComparedSystems, SystemsOptions, cluster_options, scan};
 use crate::workload::{Distribution, Mix, OpKind, Workload, ycsb};
 
 /// Number of callers in most cells.
@@ -72,7 +72,7 @@ impl Timing {
 /// A run of the suite.
 pub struct Suite<'a> {
     /// The systems under test.
-    pub testbed: &'a Testbed,
+    pub systems: &'a ComparedSystems,
     /// Durations and rounds.
     pub timing: Timing,
     /// Destination of the results.
@@ -84,11 +84,11 @@ pub struct Suite<'a> {
 impl Suite<'_> {
     /// Runs all rounds.
     pub async fn run(&mut self) -> Result<(), Failure> {
-        let idle = self.testbed.idle_cores(self.timing.warmup * 3).await;
+        let idle = self.systems.idle_cores(self.timing.warmup * 3).await;
         for (name, cores) in ["coracle", "etcd", "valkey"].iter().zip(idle) {
             (self.progress)(&format!("{name} uses {cores:.3} cores while it is idle"));
         }
-        // Before any write, so that both stores hold the testbed's data in every round.
+        // Before any write, so that both stores hold the preloaded data in every round.
         for _ in 0..self.timing.rounds {
             self.scans().await?;
         }
@@ -108,19 +108,19 @@ impl Suite<'_> {
 
     /// Measures the cells that have only one round.
     async fn once(&mut self) -> Result<(), Failure> {
-        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        let (systems, opts) = (self.systems, self.opts(CALLERS));
         self.one_caller("one get", 100).await?;
         for (name, reads) in [("get", 100), ("put", 0)] {
-            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let batches = LoadOptions { batch: BATCH, ..self.opts(CALLERS_WIDE / BATCH) };
             for (load, opts) in [("batch", batches), ("unary", opts), ("one", self.opts(1))] {
                 let cell = format!("{load} {name}/valkey");
-                self.cell(&cell, &testbed.redis_callers, &workload, opts).await?;
+                self.cell(&cell, &systems.redis_callers, &workload, opts).await?;
             }
-            self.cell(&format!("unary {name}/echo"), &testbed.echo_callers, &workload, opts)
+            self.cell(&format!("unary {name}/echo"), &systems.echo_callers, &workload, opts)
                 .await?;
         }
-        self.echo(OpKind::Put, &testbed.workload).await?;
+        self.echo(OpKind::Put, &systems.workload).await?;
         self.disk().await?;
         self.ycsb('e', self.opts(CALLERS_SCANNING)).await
     }
@@ -154,7 +154,7 @@ impl Suite<'_> {
         load::run(system, workload, warmup).await?;
         let opts = LoadOptions { warmup: Duration::ZERO, ..opts };
         let work = load::run(system, workload, opts);
-        let (tallies, seen) = stages::with_stats(&self.testbed.cluster, work).await?;
+        let (tallies, seen) = stages::with_stats(&self.systems.cluster, work).await?;
         self.record_row(cell, &tallies, opts);
         Ok(seen)
     }
@@ -176,11 +176,11 @@ impl Suite<'_> {
     }
 
     async fn disk(&mut self) -> Result<(), Failure> {
-        let (dir, window) = (self.testbed.dir().to_owned(), self.timing.window / 2);
+        let (dir, window) = (self.systems.dir().to_owned(), self.timing.window / 2);
         let measured = tokio::task::spawn_blocking(move || disk::run(&dir, 1, 4 << 10, window));
         let tally = measured.await.map_err(Failure::of("measure the disk"))??;
         self.results.record("disk", Row::new("disk", &tally, window));
-        let plain = &self.testbed.plain;
+        let plain = &self.systems.plain;
         let singly = tokio::task::block_in_place(|| rocksdb::single_puts(plain, window))?;
         self.results.record("rocksdb singly", Row::new("rocksdb singly", &singly, window));
         for (cell, threads, batch) in [("64 threads", 64, 1), ("batches of 256", 1, 256)] {
@@ -191,14 +191,14 @@ impl Suite<'_> {
     }
 
     async fn gets(&mut self) -> Result<(), Failure> {
-        let testbed = self.testbed;
-        let workload = testbed.workload.with_mix(Mix::reads(100), Distribution::Uniform);
+        let systems = self.systems;
+        let workload = systems.workload.with_mix(Mix::reads(100), Distribution::Uniform);
         let opts = self.opts(CALLERS);
-        self.cell("get/etcd", &testbed.etcd_callers, &workload, opts).await?;
-        self.cell("get/coracle", &testbed.coracle, &workload, opts).await?;
+        self.cell("get/etcd", &systems.etcd_callers, &workload, opts).await?;
+        self.cell("get/coracle", &systems.coracle, &workload, opts).await?;
         self.echo(OpKind::Get, &workload).await?;
         let (window, threads) = (self.timing.window, cores());
-        let rate = tokio::task::block_in_place(|| testbed.plain.gets(threads, window))?;
+        let rate = tokio::task::block_in_place(|| systems.plain.gets(threads, window))?;
         self.figure("get/rocksdb", rate);
         Ok(())
     }
@@ -209,17 +209,17 @@ impl Suite<'_> {
         let (streams, in_flight) = (3, 2);
         let operations = CALLERS / streams / in_flight;
         let frames = FrameOptions { streams, in_flight, operations, kind, window };
-        let rate = echo::frames(self.testbed.echo, workload, frames).await?;
+        let rate = echo::frames(self.systems.echo, workload, frames).await?;
         self.figure(&format!("{}/echo", kind.name()), rate);
         Ok(())
     }
 
     async fn puts(&mut self) -> Result<(), Failure> {
-        let testbed = self.testbed;
-        let workload = testbed.workload.with_mix(Mix::reads(0), Distribution::Uniform);
+        let systems = self.systems;
+        let workload = systems.workload.with_mix(Mix::reads(0), Distribution::Uniform);
         let opts = self.opts(CALLERS);
-        self.cell("put/etcd", &testbed.etcd_callers, &workload, opts).await?;
-        let seen = self.cell_with_stats("put/coracle", &testbed.coracle, &workload, opts).await?;
+        self.cell("put/etcd", &systems.etcd_callers, &workload, opts).await?;
+        let seen = self.cell_with_stats("put/coracle", &systems.coracle, &workload, opts).await?;
         self.three_replicas("put", &seen, &workload)
     }
 
@@ -233,7 +233,7 @@ impl Suite<'_> {
         let puts = self.results.rate(&format!("{cell}/coracle")).unwrap_or(0.0);
         let batch = seen.syncs_per_second.map_or(1.0, |syncs| (puts / syncs).round().max(1.0));
         self.results.record_figure(&format!("{cell}/puts per sync"), batch);
-        let (dir, window) = (self.testbed.dir(), self.timing.window);
+        let (dir, window) = (self.systems.dir(), self.timing.window);
         let rate = tokio::task::block_in_place(|| {
             rocksdb::three_replicas(dir, workload, batch as usize, window)
         })?;
@@ -242,47 +242,47 @@ impl Suite<'_> {
     }
 
     async fn unary(&mut self) -> Result<(), Failure> {
-        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        let (systems, opts) = (self.systems, self.opts(CALLERS));
         for kind in [OpKind::Get, OpKind::Put] {
             let reads = if kind == OpKind::Get { 100 } else { 0 };
-            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let cell = |system: &str| format!("unary {}/{system}", kind.name());
-            self.cell(&cell("etcd"), &testbed.etcd_callers, &workload, opts).await?;
-            self.cell(&cell("coracle"), &testbed.unary, &workload, opts).await?;
+            self.cell(&cell("etcd"), &systems.etcd_callers, &workload, opts).await?;
+            self.cell(&cell("coracle"), &systems.unary, &workload, opts).await?;
         }
         Ok(())
     }
 
     async fn one_caller(&mut self, name: &str, reads: u32) -> Result<(), Failure> {
-        let (testbed, opts) = (self.testbed, self.opts(1));
-        let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
-        self.cell(&format!("{name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
-        self.cell(&format!("{name}/coracle"), &testbed.coracle, &workload, opts).await?;
+        let (systems, opts) = (self.systems, self.opts(1));
+        let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+        self.cell(&format!("{name}/etcd"), &systems.etcd_callers, &workload, opts).await?;
+        self.cell(&format!("{name}/coracle"), &systems.coracle, &workload, opts).await?;
         Ok(())
     }
 
     /// Measures an open loop at half of etcd's peak rate.
     async fn half_rate(&mut self) -> Result<(), Failure> {
-        let testbed = self.testbed;
+        let systems = self.systems;
         for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let peak = self.results.rate(&format!("{name}/etcd")).unwrap_or(0.0);
             let opts = LoadOptions { rate: (peak / 2.0).max(1.0) as u64, ..self.opts(CALLERS) };
-            self.cell(&format!("half {name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
-            self.cell(&format!("half {name}/coracle"), &testbed.coracle, &workload, opts).await?;
+            self.cell(&format!("half {name}/etcd"), &systems.etcd_callers, &workload, opts).await?;
+            self.cell(&format!("half {name}/coracle"), &systems.coracle, &workload, opts).await?;
         }
         Ok(())
     }
 
     async fn batches(&mut self) -> Result<(), Failure> {
-        let testbed = self.testbed;
+        let systems = self.systems;
         for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let opts = LoadOptions { batch: BATCH, ..self.opts(CALLERS_WIDE / BATCH) };
-            self.cell(&format!("batch {name}/etcd"), &testbed.etcd_callers, &workload, opts)
+            self.cell(&format!("batch {name}/etcd"), &systems.etcd_callers, &workload, opts)
                 .await?;
             let (cell, opts) = (format!("batch {name}/coracle"), self.opts(CALLERS_WIDE));
-            let seen = self.cell_with_stats(&cell, &testbed.coracle, &workload, opts).await?;
+            let seen = self.cell_with_stats(&cell, &systems.coracle, &workload, opts).await?;
             if name == "put" {
                 self.three_replicas("batch put", &seen, &workload)?;
             }
@@ -291,11 +291,11 @@ impl Suite<'_> {
     }
 
     async fn scans(&mut self) -> Result<(), Failure> {
-        let (testbed, timing) = (self.testbed, self.timing);
-        let plain = async || tokio::task::block_in_place(|| testbed.plain.scan());
+        let (systems, timing) = (self.systems, self.timing);
+        let plain = async || tokio::task::block_in_place(|| systems.plain.scan());
         let rate = bytes_per_second(timing, plain).await?;
         self.figure("scan/rocksdb", rate / 1e6);
-        let ours = async || scan(&testbed.clients()[0]).await.map(|(_, bytes)| bytes);
+        let ours = async || scan(&systems.clients()[0]).await.map(|(_, bytes)| bytes);
         let rate = bytes_per_second(timing, ours).await?;
         self.figure("scan/coracle", rate / 1e6);
         Ok(())
@@ -303,9 +303,9 @@ impl Suite<'_> {
 
     async fn ycsb(&mut self, letter: char, opts: LoadOptions) -> Result<(), Failure> {
         let Some((mix, distribution)) = ycsb(letter) else { return Ok(()) };
-        let (testbed, opts) = (self.testbed, LoadOptions { window: opts.window / 2, ..opts });
-        let workload = testbed.workload.with_mix(mix, distribution);
-        for system in [&testbed.etcd_callers, &testbed.coracle] {
+        let (systems, opts) = (self.systems, LoadOptions { window: opts.window / 2, ..opts });
+        let workload = systems.workload.with_mix(mix, distribution);
+        for system in [&systems.etcd_callers, &systems.coracle] {
             let name = if system.name == "etcd" { "etcd" } else { "coracle" };
             self.cell(&format!("ycsb {letter}/{name}"), system, &workload, opts).await?;
         }
@@ -331,7 +331,7 @@ async fn bytes_per_second(
 
 /// Measures idle nodes by shard count: CPU per node and total memory.
 pub async fn idle(
-    opts: &TestbedOptions,
+    opts: &SystemsOptions,
     window: Duration,
     results: &mut Results,
     progress: &dyn Fn(&str),

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::page;
 use crate::rounds::{self, RoundsOptions};
-use crate::testbed::SHARDS;
+use crate::systems::SHARDS;
 use crate::workload::Mix;
 
 /// Nodes of each cluster.

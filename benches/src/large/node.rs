@@ -15,8 +15,8 @@ use crate::load::put_with_retry;
 use crate::metrics::{disk_read_bytes, output_bytes};
 use crate::report::Row;
 use crate::suite::CALLERS;
+use crate::systems::scan;
 use crate::tally::Tally;
-use crate::testbed::scan;
 use crate::workload::{Distribution, Generator, Mix, Workload, key};
 
 /// Callers of the gets.

@@ -12,7 +12,7 @@ use super::variant::{Beside, Feature, Variant};
 use super::work::{ACCOUNTS, Calls, RECORDS, Work};
 use crate::cluster::ClusterOptions;
 use crate::suite::CALLERS;
-use crate::testbed::SHARDS;
+use crate::systems::SHARDS;
 
 /// Length of an interleaved turn: shorter than most bursts of noise, and several times the latency
 /// of a put.

@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::metrics::cpu_time;
 use crate::peer::etcd::Etcd;
 use crate::peer::etcd_api::Kv;
-use crate::testbed::CONNECTIONS;
+use crate::systems::CONNECTIONS;
 
 /// The name of etcd's variant.
 pub(super) const ETCD: &str = "etcd";

@@ -19,8 +19,8 @@ use crate::load::{self, LoadOptions};
 use crate::metrics::cpu_time;
 use crate::rounds::{KEYS, KEYSPACE};
 use crate::suite::CALLERS;
+use crate::systems::{CONNECTIONS, scan};
 use crate::tally::Tally;
-use crate::testbed::{CONNECTIONS, scan};
 use crate::workload::{Distribution, Mix, OpKind, Workload, key};
 
 /// Accounts of the transfers without contention.

@@ -18,8 +18,8 @@ use crate::report::Row;
 use crate::results::{Quantile, Results};
 use crate::rounds::{self, KEYS, RoundsOptions, turns};
 use crate::suite::CALLERS;
+use crate::systems::{CONNECTIONS, SHARDS};
 use crate::tally::Tally;
-use crate::testbed::{CONNECTIONS, SHARDS};
 use crate::workload::Mix;
 
 use super::readers::Source;

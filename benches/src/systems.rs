@@ -2,7 +2,7 @@
 //! echo server and plain RocksDB.
 //!
 //! All systems stay up and are measured in short turns, so that background noise affects them
-//! equally. [`Testbed::idle_cores`] measures their idle CPU use.
+//! equally. [`ComparedSystems::idle_cores`] measures their idle CPU use.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -33,9 +33,9 @@ const CLIENTS: usize = 1;
 /// with fewer than eight cores.
 pub const SHARDS: u32 = 3;
 
-/// Options of a testbed.
+/// Options for starting the systems.
 #[derive(Clone, Debug)]
-pub struct TestbedOptions {
+pub struct SystemsOptions {
     /// Path of the `coracle` binary.
     pub program: PathBuf,
     /// Parent of all data directories.
@@ -46,7 +46,7 @@ pub struct TestbedOptions {
 
 /// All systems, preloaded and warm. In Coracle and plain RocksDB, every key has been overwritten
 /// once. Dropping it stops the systems and removes their data.
-pub struct Testbed {
+pub struct ComparedSystems {
     /// Three Coracle nodes with the default number of shards.
     pub cluster: Cluster,
     /// Coracle through the smart client.
@@ -74,9 +74,12 @@ pub struct Testbed {
     _echo: Process,
 }
 
-impl Testbed {
+impl ComparedSystems {
     /// Starts and preloads all systems. `progress` receives progress messages.
-    pub async fn start(opts: &TestbedOptions, progress: &dyn Fn(&str)) -> Result<Testbed, Failure> {
+    pub async fn start(
+        opts: &SystemsOptions,
+        progress: &dyn Fn(&str),
+    ) -> Result<ComparedSystems, Failure> {
         let (dir, workload) = (&opts.dir, &opts.workload);
         let keys = workload.keys;
         progress("starting three nodes");
@@ -117,7 +120,7 @@ impl Testbed {
         for system in [&redis_callers, &etcd_callers, &coracle] {
             read_all(system, workload).await?;
         }
-        Ok(Testbed {
+        Ok(ComparedSystems {
             cluster,
             coracle,
             unary,
@@ -158,8 +161,8 @@ impl Testbed {
     }
 }
 
-/// Returns options for a cluster with the testbed's binary and directory.
-pub fn cluster_options(opts: &TestbedOptions, nodes: usize, shards: u32) -> ClusterOptions {
+/// Returns options for a cluster with the binary and directory of `opts`.
+pub fn cluster_options(opts: &SystemsOptions, nodes: usize, shards: u32) -> ClusterOptions {
     let (program, dir) = (opts.program.clone(), opts.dir.clone());
     ClusterOptions { program, nodes, shards, dir, ..ClusterOptions::default() }
 }
