@@ -78,7 +78,8 @@ pub(crate) async fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) ->
     }
 }
 
-pub(crate) struct Testbed {
+/// A single node, with the buckets that receive its backups.
+pub(crate) struct BackupCluster {
     pub(crate) node: Node,
     pub(crate) files: FaultyFs,
     pub(crate) buckets: Arc<MemoryBuckets>,
@@ -95,8 +96,8 @@ pub(crate) struct Process {
     term: u64,
 }
 
-impl Testbed {
-    pub(crate) async fn new() -> Testbed {
+impl BackupCluster {
+    pub(crate) async fn new() -> BackupCluster {
         let files = FaultyFs::new(7);
         let node = Node::start(node_parts(&files, &[])).await.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", node.addresses().client));
@@ -109,7 +110,7 @@ impl Testbed {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let kv = KvServiceClient::new(channel);
-        Testbed { node, files, buckets: Arc::default(), space: Arc::default(), kv }
+        BackupCluster { node, files, buckets: Arc::default(), space: Arc::default(), kv }
     }
 
     pub(crate) async fn put(&self, key: &str, value: impl Into<Bytes>) {

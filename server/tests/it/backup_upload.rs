@@ -12,7 +12,7 @@ use coracle_storage_env::{Fs, Space};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::backup_harness::{DIR, Testbed, URL, key, node_parts, until};
+use crate::backup_harness::{BackupCluster, DIR, URL, key, node_parts, until};
 
 const VALUE_BYTES: usize = 512 << 10;
 /// Values that fill one data file and begin a second.
@@ -33,7 +33,7 @@ fn pairs(records: &[Record]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_waits_for_permission_and_keeps_its_result_until_it_is_dropped() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     bed.put("b", "2").await;
     let upload = bed.fix().await;
@@ -60,7 +60,7 @@ async fn upload_waits_for_permission_and_keeps_its_result_until_it_is_dropped() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_continues_after_the_last_file_unless_the_key_has_changed() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     let mut value = vec![0_u8; VALUE_BYTES];
     for n in 0..VALUES {
         StdRng::seed_from_u64(n as u64).fill(&mut value[..]);
@@ -87,7 +87,7 @@ async fn restart_continues_after_the_last_file_unless_the_key_has_changed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_outlasts_an_outage_and_the_end_of_its_replica() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     let (upload, process) = (bed.fix().await, bed.start(1, Keys::default()));
     process.until(&held(&upload), is(UploadState::Uploading)).await;
@@ -103,7 +103,7 @@ async fn upload_outlasts_an_outage_and_the_end_of_its_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_outlasts_lost_answers_of_a_write_once_bucket() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     bed.buckets.deny_replacing(true);
     // Without reading, the node stores the data file under three names.
@@ -123,7 +123,7 @@ async fn upload_outlasts_lost_answers_of_a_write_once_bucket() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_and_incomplete_uploads_leave_no_files() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     bed.files.create_dir_all(&Path::new(DIR).join("incomplete/store")).unwrap();
     let (upload, process) = (held(&bed.fix().await), bed.start(1, Keys::default()));
@@ -144,7 +144,7 @@ async fn failed_and_incomplete_uploads_leave_no_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_uploads_of_a_base_inherit_its_keyspaces() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     let (upload, process) = (bed.fix().await, bed.start(1, Keys::default()));
     let absent = peer::Upload { shard: 99, ..upload.clone() };
@@ -156,7 +156,7 @@ async fn later_uploads_of_a_base_inherit_its_keyspaces() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_needs_an_allowed_url_and_the_other_nodes_object() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     let uploader = bed.start(1, key(1)).uploader;
     let check = |url: &str, write: &str, read: &str| {
         let [url, write, read] = [url, write, read].map(str::to_owned);
@@ -178,7 +178,7 @@ async fn bad_key_file_stops_the_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_is_reported_before_the_transfer_and_a_restart_without_it_stores_nothing() {
-    let bed = Testbed::new().await;
+    let bed = BackupCluster::new().await;
     bed.put("a", "1").await;
     let (upload, process) = (bed.fix().await, bed.start(1, key(1)));
     let ready = process.until(&held(&upload), is(UploadState::Uploading)).await;
