@@ -42,6 +42,14 @@ pub struct Violation {
     pub calls: Vec<u64>,
 }
 
+impl Violation {
+    /// Returns the violation of [`FINAL_READ`] by a whole history.
+    fn no_final_read(why: &str) -> Violation {
+        let (key, why) = ("all".to_owned(), why.to_owned());
+        Violation { rule: FINAL_READ, key, why, calls: Vec::new() }
+    }
+}
+
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: key {}, calls {:?}: {}", self.rule, self.key, self.calls, self.why)

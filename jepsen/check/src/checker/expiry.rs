@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const EXPIRED: &str = "an expired key is absent";
@@ -83,13 +83,7 @@ pub fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
         }
     }
     if scans == 0 {
-        let why = "there are no scans".to_owned();
-        violations.push(Violation {
-            rule: FINAL_READ,
-            key: "all".to_owned(),
-            why,
-            calls: Vec::new(),
-        });
+        violations.push(Violation::no_final_read("there are no scans"));
     }
     violations
 }
@@ -169,6 +163,7 @@ impl TtlWrite<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checker::FINAL_READ;
     use crate::history::calls::call;
 
     const fn at_ms(ms: u64) -> u64 {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, Violation};
+use super::Violation;
 use crate::history::calls::{Call, CallEnd};
 
 const COMPLETE: &str = "every change up to a resolved version has arrived";
@@ -175,8 +175,8 @@ pub fn check(calls: &[Call<FeedOp>]) -> Vec<Violation> {
         }
     }
     if !has_final_read {
-        let why = "no stream was compared with a scan after the faults".to_owned();
-        violations.push(Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() });
+        violations
+            .push(Violation::no_final_read("no stream was compared with a scan after the faults"));
     }
     violations
 }

@@ -15,7 +15,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 use crate::history::model::{
     Change, Condition, Entry, ModelOp, Query, ReadAt, Reply, Step, StepResult, Ttl, entity_of,
@@ -67,8 +67,7 @@ pub fn check(calls: &[Call<ModelOp>]) -> Vec<Violation> {
         call.client == 0 && *is_complete && *query == Query::default()
     };
     if !calls.iter().any(is_final) {
-        let (key, why) = ("all".to_owned(), "there is no final scan".to_owned());
-        violations.push(Violation { rule: FINAL_READ, key, why, calls: Vec::new() });
+        violations.push(Violation::no_final_read("there is no final scan"));
     }
     violations
 }

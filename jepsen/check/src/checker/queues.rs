@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const PUSHED: &str = "only pushed tasks are handed out";
@@ -58,8 +58,7 @@ pub enum QueueOp {
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<QueueOp>]) -> Vec<Violation> {
     if !calls.iter().any(|call| call.act == QueueOp::Final) {
-        let why = "the remaining tasks were not read".to_owned();
-        return vec![Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() }];
+        return vec![Violation::no_final_read("the remaining tasks were not read")];
     }
     let mut tasks: BTreeMap<u64, Vec<(u64, &Call<QueueOp>)>> = BTreeMap::new();
     for (at, call) in (0..).zip(calls).filter(|(_, call)| call.end != CallEnd::Fail) {

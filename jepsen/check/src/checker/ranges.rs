@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const DELETED: &str = "a delete-range removes all earlier writes";
@@ -90,13 +90,7 @@ pub fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
         }
     }
     if scans == 0 {
-        let why = "there are no scans".to_owned();
-        violations.push(Violation {
-            rule: FINAL_READ,
-            key: "all".to_owned(),
-            why,
-            calls: Vec::new(),
-        });
+        violations.push(Violation::no_final_read("there are no scans"));
     }
     violations
 }
@@ -111,6 +105,7 @@ struct Clear<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checker::FINAL_READ;
     use crate::history::calls::call;
 
     /// Writes key 1, deletes its range, writes key 2 during the delete, then scans.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 use crate::ledger::{self, Ack, Fate, Record, Request};
 
@@ -170,13 +170,7 @@ pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
         }
     }
     if scans.is_empty() {
-        let why = "there are no scans".to_owned();
-        violations.push(Violation {
-            rule: FINAL_READ,
-            key: "all".to_owned(),
-            why,
-            calls: Vec::new(),
-        });
+        violations.push(Violation::no_final_read("there are no scans"));
     }
     violations
 }
@@ -330,6 +324,7 @@ impl KeyHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checker::FINAL_READ;
 
     /// Returns a check against ten keys written at versions 100 to 109. Key 3 is overwritten at
     /// 120, 4 deleted at 121, 5 deleted and rewritten, 6 overwritten after the scan's version. Key

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, Violation};
+use super::Violation;
 use crate::history::calls::{Call, CallEnd};
 
 const MONOTONIC: &str = "session reads are monotonic";
@@ -74,13 +74,7 @@ pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
         }
     }
     if reads == 0 {
-        let why = "there are no reads".to_owned();
-        violations.push(Violation {
-            rule: FINAL_READ,
-            key: "all".to_owned(),
-            why,
-            calls: Vec::new(),
-        });
+        violations.push(Violation::no_final_read("there are no reads"));
     }
     violations
 }
@@ -88,6 +82,7 @@ pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checker::FINAL_READ;
     use crate::history::calls::call;
 
     fn violated_rules(reads: [u64; 3]) -> Vec<&'static str> {

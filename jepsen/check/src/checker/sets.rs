@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, LOST, Violation};
+use super::{LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const STAYS: &str = "an element that was seen stays";
@@ -81,13 +81,8 @@ pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
     let has_final_read =
         last.is_some_and(|last| calls.iter().filter(is_add).all(|add| add.is_before(last)));
     if !has_final_read {
-        let why = "no read began after the last element had been added".to_owned();
-        violations.push(Violation {
-            rule: FINAL_READ,
-            key: "all".to_owned(),
-            why,
-            calls: Vec::new(),
-        });
+        violations
+            .push(Violation::no_final_read("no read began after the last element had been added"));
     }
     violations
 }
@@ -95,6 +90,7 @@ pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checker::FINAL_READ;
     use crate::history::calls::call;
 
     fn good() -> Vec<Call<SetOp>> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FINAL_READ, Violation};
+use super::Violation;
 use crate::history::calls::{Call, CallEnd};
 
 const COVERS: &str = "a snapshot covers every write acknowledged before it";
@@ -94,8 +94,7 @@ pub fn check(calls: &[Call<SnapshotOp>]) -> Vec<Violation> {
         }
     }
     if !has_final_read {
-        let why = "no snapshot was read after the faults".to_owned();
-        violations.push(Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() });
+        violations.push(Violation::no_final_read("no snapshot was read after the faults"));
     }
     violations
 }

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::Violation;
 use super::queues::ATTEMPTS_MAX;
-use super::{FINAL_READ, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const DELIVERED: &str = "a change is delivered until it is acknowledged or has failed ten times";
@@ -119,8 +119,7 @@ fn early_gaps(calls: &[Call<SubscriptionOp>]) -> Vec<usize> {
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<SubscriptionOp>]) -> Vec<Violation> {
     if !calls.iter().any(|call| call.act == SubscriptionOp::Final) {
-        let why = "no member ran after the faults".to_owned();
-        return vec![Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() }];
+        return vec![Violation::no_final_read("no member ran after the faults")];
     }
     let violation = |rule, at: usize| {
         let key = match calls[at].act {

@@ -1,6 +1,7 @@
 //! Tests the model's checker with one right history, and with that history broken in many ways.
 
 use super::*;
+use crate::checker::FINAL_READ;
 use crate::history::calls::call;
 use crate::history::model::Bounds;
 
