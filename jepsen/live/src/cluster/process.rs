@@ -125,13 +125,8 @@ pub struct Leader {
 }
 
 impl Cluster {
-    /// Starts and bootstraps a cluster; returns when every shard has a leader.
-    pub async fn start(program: Option<&Path>, nodes: usize) -> Result<Cluster, String> {
-        let program = program.map(Path::to_owned);
-        Cluster::start_with(Setup { program, nodes, ..Setup::default() }).await
-    }
-
-    /// Starts a cluster with explicit options.
+    /// Starts and bootstraps a cluster; returns when every shard has a leader, unless the nodes
+    /// are to stay empty.
     pub async fn start_with(setup: Setup) -> Result<Cluster, String> {
         let Setup { program, nodes, shards, replicas, settings, relayed, envs, dir, .. } = setup;
         let program = server_binary(program)?;
