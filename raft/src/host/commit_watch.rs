@@ -32,9 +32,11 @@ const RESIGN_LEASES: u32 = 10;
 const DELAYED_CHECKS: u32 = 3;
 /// Consecutive tests that the followers' link must pass. Starved nodes pass one by chance.
 const DELAY_TESTS: u32 = 3;
-/// Consecutive checks that must find a quorum behind slow links. The transport has already ruled
-/// out a burst.
-const CONGESTED_CHECKS: u32 = 2;
+/// Time for which a quorum must be behind slow links. The transport has already ruled out a burst.
+const CONGESTED_FOR: Duration = Duration::from_secs(2);
+/// Factor by which that time grows while this node's timers are late. An overloaded node sends
+/// late too, until its clients keep to their windows. Resigning would only overload the next one.
+const OVERLOAD_PATIENCE: u32 = 10;
 /// Time in which the followers' link must carry what this node sends in [`TEST_SECONDS`].
 const TEST_TIME: Duration = Duration::from_millis(500);
 const TEST_SECONDS: u64 = 2;
@@ -55,17 +57,25 @@ struct Seen {
     waiting: Option<(CommitProgress, Duration)>,
     /// Consecutive checks that found its round trips long.
     delayed_checks: u32,
-    /// Consecutive checks that found no quorum without a slow link.
-    congested_checks: u32,
+    /// The part of [`CONGESTED_FOR`] in which checks found no quorum without a slow link.
+    congested: Duration,
 }
 
 impl Seen {
-    /// `near` are those of `links` that stay within this node's region.
-    async fn next(self, group: &Group, links: &[SlowLink], near: &[SlowLink]) -> Seen {
+    /// `near` are those of `links` that stay within this node's region. `is_late` says whether
+    /// this node's timers are late.
+    async fn next(
+        self,
+        group: &Group,
+        links: &[SlowLink],
+        near: &[SlowLink],
+        is_late: bool,
+    ) -> Seen {
         let delayed_checks = if group.leads_over_slow_link() { self.delayed_checks + 1 } else { 0 };
         let (voters, slow) = (followers(group).len() + 1, slow_followers(group, links).len());
         let is_congested = 2 * slow_followers(group, near).len() >= voters;
-        let congested_checks = if is_congested { self.congested_checks + 1 } else { 0 };
+        let counted = if is_late { CHECK_INTERVAL / OVERLOAD_PATIENCE } else { CHECK_INTERVAL };
+        let congested = if is_congested { self.congested + counted } else { Duration::ZERO };
         // Its question may wait behind another shard's entry.
         let awaits_snapshot = timeout(CHECK_INTERVAL, group.awaits_snapshot());
         let waiting = match (group.commit_progress(), self.waiting) {
@@ -78,11 +88,11 @@ impl Seen {
             }
             (Some(progress), _) => Some((progress, Duration::ZERO)),
         };
-        Seen { waiting, delayed_checks, congested_checks }
+        Seen { waiting, delayed_checks, congested }
     }
 
     fn is_congested(self) -> bool {
-        self.congested_checks >= CONGESTED_CHECKS
+        self.congested >= CONGESTED_FOR
     }
 }
 
@@ -110,13 +120,14 @@ impl Host {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
             let links = self.context.transport.slow_links();
+            let is_late = self.context.delay.lock().has_late_timers();
             let mut before = std::mem::take(&mut leaders);
             let (mut checked, mut pairs) = (Vec::new(), Vec::new());
             for group in self.groups().into_iter().filter(|group| group.leads()) {
                 let seen = before.remove(&group.replica()).unwrap_or_default();
                 let own = group.status().members.get(&group.replica().0).map(|it| it.node);
                 let near = within_region(&links, own, &self.context.leader_ranks.lock());
-                let seen = seen.next(&group, &links, &near).await;
+                let seen = seen.next(&group, &links, &near, is_late).await;
                 leaders.insert(group.replica(), seen);
                 if seen.is_congested() {
                     pairs.extend(slow_followers(&group, &near).first_chunk::<2>().copied());

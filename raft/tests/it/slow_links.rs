@@ -24,6 +24,26 @@ async fn leader_on_the_only_slow_uplink_resigns() {
     cluster.put("k0", "v1").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn overloaded_leader_resigns_only_if_its_uplink_stays_slow() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let starve = async |seconds: u64| {
+        let end = tokio::time::Instant::now() + Duration::from_secs(seconds);
+        while tokio::time::Instant::now() < end {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::advance(Duration::from_millis(160)).await;
+        }
+    };
+    starve(5).await;
+    let (slow, _) = cluster.leader().expect("a leader");
+    cluster.net.slow_uplinks.lock().insert(slow);
+    starve(10).await;
+    assert!(!has_resigned(&cluster, slow));
+    starve(20).await;
+    assert!(has_resigned(&cluster, slow));
+}
+
 /// The next leader would have to send the same entries again, and no faster.
 #[tokio::test(start_paused = true)]
 async fn leader_waits_for_its_entry_when_all_uplinks_are_slow() {
