@@ -115,13 +115,18 @@ impl Turn<'_> {
         }
     }
 
+    /// Notes a failed attempt of a caller that keeps its turn, and decides itself when to give up.
+    pub(crate) fn slow_down(&mut self) {
+        let now = Instant::now();
+        self.pace.state().limit.lower(self.started, now);
+        self.started = now;
+    }
+
     /// Ends an attempt that is worth repeating, for a record that has been waiting `since` then.
     pub(crate) fn failed(self, since: Instant) {
         let mut state = self.pace.state();
         // Judged by the attempt's start, so that an import which was suspended tries once more.
-        if self.started.checked_duration_since(state.progress_at.max(since))
-            >= Some(self.pace.patience)
-        {
+        if self.started >= state.progress_at.max(since) + self.pace.patience {
             state.has_given_up = true;
         }
         state.limit.lower(self.started, Instant::now());

@@ -9,13 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Operation, Outcome, Version};
 use futures_util::future::try_join_all;
-use tokio::time::Instant;
 
 use crate::admin::progress::now_ms;
 use crate::batcher::{Batcher, Sent};
 use crate::encoding::escape;
 use crate::failure::Failure;
-use crate::pace::Pace;
+use crate::pace::{Pace, Turn};
 
 use super::decide::{self, Fate, Item, Step};
 use super::plan::{Mode, Options};
@@ -296,7 +295,13 @@ impl Writer {
         let mut fates = Vec::with_capacity(group.len());
         while !group.is_empty() {
             let (batch, rest) = group.split_at(group.len().min(self.in_flight.limit().div_ceil(2)));
-            fates.extend(self.apply_batch(target, batch, on_mismatch).await?);
+            if let [(item, step)] = batch {
+                fates.push(self.apply(target, item, *step, false).await?);
+            } else {
+                // The limit may have fallen below this batch meanwhile.
+                let Some(turn) = self.in_flight.turn(batch.len()).await else { continue };
+                fates.extend(self.apply_batch(target, batch, turn, on_mismatch).await?);
+            }
             group = rest;
         }
         Ok(fates)
@@ -307,30 +312,27 @@ impl Writer {
         &self,
         target: &Target,
         group: &[(&Item, Step)],
+        mut turn: Turn<'_>,
         on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
-        let mut may_be_applied = false;
-        if group.len() > 1
-            && let Some(turn) = self.in_flight.turn(group.len()).await
-        {
-            let (operations, fates) = operations(group, target.now_ms());
-            match target.batcher.send(operations, Some(WRITE_TIMEOUT)).await {
-                Sent::Applied => {
-                    turn.acknowledged();
-                    return Ok(fates);
-                }
-                Sent::Mismatch if on_mismatch == OnMismatch::Skip => {
-                    turn.acknowledged();
-                    return Ok(Vec::new());
-                }
-                Sent::Mismatch | Sent::No => {}
-                Sent::Failed(error) => {
-                    turn.failed(Instant::now());
-                    may_be_applied = error.outcome() != Outcome::NotApplied;
-                }
+        let (operations, fates) = operations(group, target.now_ms());
+        let may_be_applied = match target.batcher.send(operations, Some(WRITE_TIMEOUT)).await {
+            Sent::Applied => {
+                turn.acknowledged();
+                return Ok(fates);
             }
-            self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
-        }
+            Sent::Mismatch if on_mismatch == OnMismatch::Skip => {
+                turn.acknowledged();
+                return Ok(Vec::new());
+            }
+            Sent::Mismatch | Sent::No => false,
+            Sent::Failed(error) => {
+                turn.slow_down();
+                error.outcome() != Outcome::NotApplied
+            }
+        };
+        drop(turn);
+        self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
         let writes: Vec<_> = group
             .iter()
             .map(|(item, step)| self.apply(target, item, *step, may_be_applied))
@@ -347,18 +349,17 @@ impl Writer {
         mut may_be_applied: bool,
     ) -> Result<Fate, Failure> {
         let mut retries = Retries::new();
+        // Kept for the retries: behind thousands of records, they would outlast their limit.
+        let mut turn = self.in_flight.turn(1).await.expect("a restore's pace never gives up");
         loop {
-            let turn = self.in_flight.turn(1).await.expect("a restore's pace never gives up");
-            let sent = target.send(item, step).await;
-            match &sent {
-                Ok(None) => drop(turn),
-                Ok(Some(_)) => turn.acknowledged(),
-                Err(_) => turn.failed(Instant::now()),
-            }
-            let error = match sent {
+            let error = match target.send(item, step).await {
                 Ok(None) => return Ok(Fate::Expired),
-                Ok(Some(Cas::Applied(_))) => return Ok(step.fate()),
+                Ok(Some(Cas::Applied(_))) => {
+                    turn.acknowledged();
+                    return Ok(step.fate());
+                }
                 Ok(Some(Cas::Mismatch { current, .. })) => {
+                    turn.acknowledged();
                     let is_as_wanted = match step {
                         Step::Delete(_) => current.is_none(),
                         _ => current.is_some_and(|entry| item.matches(&entry)),
@@ -371,6 +372,7 @@ impl Writer {
                 }
                 Err(error) => error,
             };
+            turn.slow_down();
             may_be_applied |= error.outcome() != Outcome::NotApplied;
             self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
             if let Err(error) = retries.after(error).await {

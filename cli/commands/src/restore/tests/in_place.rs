@@ -204,6 +204,24 @@ async fn batches_shrink_when_their_answers_are_slow() {
 }
 
 #[tokio::test]
+async fn an_outage_ends_the_writes_in_time_however_many_wait() {
+    let fixture = Fixture::on(FakeCluster::shape().shards(64).start()).await;
+    fixture.put("users", "b", "new").await;
+    tokio::time::pause();
+    fixture.cluster.delay(Duration::from_secs(3_600));
+    let item = |n: usize| Item {
+        key: n.to_string().into(),
+        value: "old".into(),
+        expiry: Expiry::Never,
+        is_erased: false,
+    };
+    let (writer, items) = (writer(&fixture), Vec::from_iter((0..512).map(item)));
+    let steps = vec![Step::Put(None); items.len()];
+    let writes = writer.apply_all(&writer.targets[0], &items, &steps);
+    assert!(tokio::time::timeout(Duration::from_secs(400), writes).await.unwrap().is_err());
+}
+
+#[tokio::test]
 async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
     let cluster = FakeCluster::shape().nodes(1).page_entries(7).start();
     let fixture = changed(Fixture::on(cluster).await).await;
