@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,6 +65,9 @@ pub(super) struct Writer {
     pacer: Pacer,
     /// Never gives up, because each call has its own [`Retries`].
     in_flight: Pace,
+    /// The first write that has failed for good. Results are collected in order, so the run would
+    /// otherwise wait until each earlier record has had its turn and its retries.
+    failed: OnceLock<(String, Error)>,
     may_write_late: AtomicBool,
     may_undo_deletions: AtomicBool,
     samples: Mutex<Samples>,
@@ -124,6 +127,7 @@ impl Writer {
             dry_run: options.dry_run,
             pacer: Pacer::new(options.bytes_per_second),
             in_flight: Pace::new(RECORDS_IN_FLIGHT_MAX, Duration::MAX),
+            failed: OnceLock::new(),
             may_write_late: AtomicBool::new(false),
             may_undo_deletions: AtomicBool::new(false),
             samples: Mutex::default(),
@@ -315,6 +319,7 @@ impl Writer {
         mut turn: Turn<'_>,
         on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
+        self.check_failed()?;
         let (operations, fates) = operations(group, target.now_ms());
         let may_be_applied = match target.batcher.send(operations, Some(WRITE_TIMEOUT)).await {
             Sent::Applied => {
@@ -352,6 +357,7 @@ impl Writer {
         // Kept for the retries: behind thousands of records, they would outlast their limit.
         let mut turn = self.in_flight.turn(1).await.expect("a restore's pace never gives up");
         loop {
+            self.check_failed()?;
             let error = match target.send(item, step).await {
                 Ok(None) => return Ok(Fate::Expired),
                 Ok(Some(Cas::Applied(_))) => {
@@ -376,9 +382,13 @@ impl Writer {
             may_be_applied |= error.outcome() != Outcome::NotApplied;
             self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
             if let Err(error) = retries.after(error).await {
-                return Err(Failure::call(format!("write {}", target.describe(item)), &error));
+                self.failed.get_or_init(|| (format!("write {}", target.describe(item)), error));
             }
         }
+    }
+
+    fn check_failed(&self) -> Result<(), Failure> {
+        self.failed.get().map_or(Ok(()), |(what, error)| Err(Failure::call(what.clone(), error)))
     }
 
     fn sample(&self, fate: Fate, target: &Target, item: &Item) {
