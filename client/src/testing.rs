@@ -461,7 +461,6 @@ impl FakeCluster {
 
     /// Serves one operation. Returns `None` if no response is to be sent.
     async fn serve(&self, node: NodeId, operation: Operation) -> Option<Answer> {
-        self.state.lock().log.begin(node, &operation);
         let answer = self.serve_with_faults(node, operation).await;
         self.state.lock().log.end(node);
         answer
@@ -492,9 +491,14 @@ impl FakeCluster {
         }
     }
 
-    /// Picks the action for a request and waits out its delay.
+    /// Records a request, picks its action and waits out its delay.
     async fn next_action(&self, node: NodeId, operation: &Operation) -> Act {
-        let (delay, act) = self.state.lock().next_action(node, operation);
+        // Under one lock, so that a test which has seen the request can no longer change its fate.
+        let (delay, act) = {
+            let mut state = self.state.lock();
+            state.log.begin(node, operation);
+            state.next_action(node, operation)
+        };
         if !delay.is_zero() {
             sleep(delay).await;
         }
@@ -515,7 +519,6 @@ impl FakeCluster {
 
     /// Records a scan or stepwise delete-range and picks its action.
     async fn next_stream_action(&self, node: NodeId, operation: &Operation) -> Act {
-        self.state.lock().log.begin(node, operation);
         let act = self.next_action(node, operation).await;
         self.state.lock().log.end(node);
         act

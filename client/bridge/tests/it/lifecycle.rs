@@ -74,8 +74,9 @@ fn the_timeout_counts_from_submission() {
 fn cancelling_frees_a_place_and_a_queued_write_is_never_sent() {
     let (engine, cluster, kv) = start(Settings::default());
     let sent = send_unanswered(&cluster, &kv, get("k"));
-    cluster.delay(Duration::ZERO).unwrap();
     engine.pause();
+    // Only now, because a retry of the get would be answered.
+    cluster.delay(Duration::ZERO).unwrap();
     let queued = kv.send(Kind::Write(put("k", "v")));
     (2..PENDING_MAX).for_each(|_| drop(kv.submit(Call::new(Kind::Stats))));
     assert_eq!(failure_of(&kv.submit(Call::new(Kind::Stats))), ("Overloaded", "not_applied"));
