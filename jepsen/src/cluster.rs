@@ -53,6 +53,7 @@ use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss, SeededRng};
 use coracle_storage_env::{Fs, Mutant};
 use parking_lot::Mutex;
+use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use buckets::BucketAccess;
@@ -100,6 +101,30 @@ pub struct Settings {
     pub clock_drift_ppm_max: u64,
     /// Whether syncs succeed without making anything durable. The checkers must detect this fault.
     pub lying_disks: bool,
+}
+
+impl Settings {
+    /// Returns the default timeouts, fast links, fast and honest disks, and exact clocks.
+    pub const fn healthy(nodes: usize, shards: u32) -> Settings {
+        Settings {
+            nodes,
+            shards,
+            raft_ms: DEFAULT_RAFT_MS,
+            link: LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_one_in: 500 },
+            disk: DiskSpeed { sync_ms_max: 1, slow_one_in: 500 },
+            clock_offset_ms_max: 0,
+            clock_drift_ppm_max: 0,
+            lying_disks: false,
+        }
+    }
+}
+
+/// Seeds Raft on this thread, and returns a runtime with a paused clock for a fixed scenario.
+pub fn seeded_runtime(seed: u64) -> Runtime {
+    coracle_raft::runtime::seed_thread(Some(seed));
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build();
+    runtime.expect("a runtime without sockets needs nothing from the system")
 }
 
 /// The simulated nodes and their network. Single-threaded.
@@ -532,23 +557,11 @@ mod tests {
 
     use super::*;
 
-    pub(super) const SETTINGS: Settings = Settings {
-        nodes: 3,
-        shards: 4,
-        raft_ms: [100, 250, 500],
-        link: LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_one_in: 500 },
-        disk: DiskSpeed { sync_ms_max: 1, slow_one_in: 500 },
-        clock_offset_ms_max: 0,
-        clock_drift_ppm_max: 0,
-        lying_disks: false,
-    };
+    pub(super) const SETTINGS: Settings = Settings::healthy(3, 4);
 
     #[test]
     fn restarted_node_is_ready_after_embargo_with_known_leaders() {
-        coracle_raft::runtime::seed_thread(Some(7));
-        let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
+        seeded_runtime(7).block_on(async {
             let cluster = SimCluster::new(SETTINGS, 7, Trace::begin(Detail::Silent));
             cluster.bootstrap().await.expect("a cluster");
             let client = cluster.client("load").connect().await.expect("a client");

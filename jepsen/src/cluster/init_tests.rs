@@ -12,7 +12,7 @@ use coracle_storage_env::fs::faulty::Loss;
 
 use super::net::Down;
 use super::tests::SETTINGS;
-use super::{SimCluster, listen_address};
+use super::{SimCluster, listen_address, seeded_runtime};
 
 async fn boot_all(cluster: &SimCluster) {
     for at in 0..cluster.len() {
@@ -37,10 +37,7 @@ async fn init(cluster: &SimCluster, at: usize, timeout: Duration) -> Option<Resu
 fn any_node_finishes_an_interrupted_init() {
     let mut interrupted = 0;
     for seed in 0..36 {
-        coracle_raft::runtime::seed_thread(Some(seed));
-        let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
+        seeded_runtime(seed).block_on(async {
             let cluster = SimCluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
             boot_all(&cluster).await;
             let (first, second) = (seed as usize % 3, seed as usize / 3 % 3);
@@ -83,10 +80,7 @@ async fn node_in_state(cluster: &SimCluster, shard: ShardId, state: RaftRole) ->
 #[test]
 fn shard_elects_a_leader_if_its_planned_leader_dies_during_init() {
     for seed in 0..20 {
-        coracle_raft::runtime::seed_thread(Some(seed));
-        let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
+        seeded_runtime(seed).block_on(async {
             let cluster = SimCluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
             boot_all(&cluster).await;
             let shard = ShardId(seed % 5);

@@ -11,14 +11,11 @@ use coracle_storage_env::fs::faulty::Loss;
 
 use super::net::Down;
 use super::tests::SETTINGS;
-use super::{Settings, SimCluster};
+use super::{Settings, SimCluster, seeded_runtime};
 
 pub(super) fn run(seed: u64, nodes: usize, test: impl AsyncFnOnce(&SimCluster, Client)) {
     init_logging();
-    coracle_raft::runtime::seed_thread(Some(seed));
-    let runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(async {
+    seeded_runtime(seed).block_on(async {
         let settings = Settings { nodes, ..SETTINGS };
         let cluster = SimCluster::new(settings, seed, Trace::begin(Detail::Silent));
         cluster.bootstrap().await.expect("a cluster");

@@ -26,9 +26,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use crate::cluster::exec::DiskSpeed;
-use crate::cluster::net::LinkSpeed;
-use crate::cluster::{Settings, SimCluster};
+use crate::cluster::{Settings, SimCluster, seeded_runtime};
 
 /// The name of the keyspace and of its subscription.
 const NAME: &str = "slow";
@@ -73,23 +71,11 @@ pub(super) fn run(options: &Options) -> Result<bool, String> {
         let steps = async |testbed: &mut Testbed| on_processes(testbed, pause(400)).await;
         return options.servers.run("slow-reader", setup, steps);
     }
-    coracle_raft::runtime::seed_thread(Some(1));
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build();
-    runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(simulated(pause(3_600)))
+    seeded_runtime(1).block_on(simulated(pause(3_600)))
 }
 
 async fn simulated(pause: Duration) -> Result<bool, String> {
-    let settings = Settings {
-        nodes: 3,
-        shards: 2,
-        raft_ms: [200, 500, 1_000],
-        link: LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_one_in: 500 },
-        disk: DiskSpeed { sync_ms_max: 1, slow_one_in: 500 },
-        clock_offset_ms_max: 0,
-        clock_drift_ppm_max: 0,
-        lying_disks: false,
-    };
+    let settings = Settings { raft_ms: [200, 500, 1_000], ..Settings::healthy(3, 2) };
     let cluster = SimCluster::new(settings, 1, Trace::begin(Detail::Silent));
     cluster.bootstrap().await?;
     let writer = cluster.client("writer").connect().await.map_err(text)?;

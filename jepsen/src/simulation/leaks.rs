@@ -55,14 +55,12 @@ mod tests {
     use coracle_jepsen_check::trace::{Detail, Trace};
 
     use super::*;
+    use crate::cluster::seeded_runtime;
     use crate::simulation::{RunParams, draw};
 
     #[test]
     fn leak_is_found() {
-        coracle_raft::runtime::seed_thread(Some(7));
-        let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
+        seeded_runtime(7).block_on(async {
             let settings =
                 draw::settings(7, &RunParams { nodes: Some(3), ..RunParams::seconds(1) });
             let cluster = SimCluster::new(settings, 7, Trace::begin(Detail::Silent));

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::{Client, Error};
-use coracle_jepsen::cluster::exec::DiskSpeed;
-use coracle_jepsen::cluster::net::{Down, LinkSpeed};
-use coracle_jepsen::cluster::{Settings, SimCluster};
+use coracle_jepsen::cluster::net::Down;
+use coracle_jepsen::cluster::{Settings, SimCluster, seeded_runtime};
 use coracle_jepsen_check::trace::{Detail, Trace, init_logging};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::host::Host;
@@ -21,26 +20,10 @@ const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
 const SECOND: Duration = Duration::from_secs(1);
 
-fn settings(nodes: usize) -> Settings {
-    Settings {
-        nodes,
-        shards: 8,
-        raft_ms: [100, 250, 500],
-        link: LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_one_in: 500 },
-        disk: DiskSpeed { sync_ms_max: 1, slow_one_in: 500 },
-        clock_offset_ms_max: 0,
-        clock_drift_ppm_max: 0,
-        lying_disks: false,
-    }
-}
-
 pub(crate) fn run<T>(nodes: usize, test: impl AsyncFnOnce(&SimCluster) -> T) -> T {
     init_logging();
-    coracle_raft::runtime::seed_thread(Some(7));
-    let runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(async {
-        let cluster = SimCluster::new(settings(nodes), 7, Trace::begin(Detail::Silent));
+    seeded_runtime(7).block_on(async {
+        let cluster = SimCluster::new(Settings::healthy(nodes, 8), 7, Trace::begin(Detail::Silent));
         test(&cluster).await
     })
 }

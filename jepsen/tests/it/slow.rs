@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, NewKeyspace};
 use coracle_client::{Client, EntityRule, NodeId, Operation, ShardId};
-use coracle_jepsen::cluster::exec::DiskSpeed;
-use coracle_jepsen::cluster::net::{Down, LinkSpeed};
-use coracle_jepsen::cluster::{DEFAULT_RAFT_MS, Settings, SimCluster};
+use coracle_jepsen::cluster::net::Down;
+use coracle_jepsen::cluster::{DEFAULT_RAFT_MS, Settings, SimCluster, seeded_runtime};
 use coracle_jepsen::invariant::Monitor;
 use coracle_jepsen::nemesis::Slowness;
 use coracle_jepsen::progress::{PATIENCE, retry_overloaded};
@@ -37,16 +36,7 @@ const LONG_RAFT_MS: [u64; 3] = [100, 250, 5_000];
 /// The timeouts for a round trip of 400 ms, whose heartbeats are rarer than the default lease.
 const DISTANT_RAFT_MS: [u64; 3] = [580, 1_450, 2_900];
 
-const SETTINGS: Settings = Settings {
-    nodes: 3,
-    shards: 1,
-    raft_ms: DEFAULT_RAFT_MS,
-    link: LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_one_in: 500 },
-    disk: DiskSpeed { sync_ms_max: 1, slow_one_in: 500 },
-    clock_offset_ms_max: 0,
-    clock_drift_ppm_max: 0,
-    lying_disks: false,
-};
+const SETTINGS: Settings = Settings::healthy(3, 1);
 
 /// A cluster of three nodes, and a patient client.
 struct Scenario {
@@ -58,10 +48,7 @@ struct Scenario {
 /// Runs steps on a cluster whose groups n1 leads, and checks the invariants meanwhile.
 fn run(steps: impl AsyncFnOnce(&Scenario)) {
     init_logging();
-    coracle_raft::runtime::seed_thread(Some(7));
-    let runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(async {
+    seeded_runtime(7).block_on(async {
         let trace = Trace::begin(Detail::Events);
         let cluster = SimCluster::new(SETTINGS, 7, trace.clone());
         cluster.bootstrap().await.expect("a cluster");
