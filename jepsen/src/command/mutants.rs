@@ -40,9 +40,8 @@
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
 //! `pause,cut,loss` detects `skips-read-index` and `forgets-request-ids`; `cut,cut-one-way` detects
 //! `lease-too-long`; `cut-partly,loss` detects `followers-do-not-ask` and `forgets-sessions`;
-//! `split` detects `serves-foreign-keys`; `merge` detects `takes-nothing-in`. `reads --program
-//! WRAPPER` detects `ignores-bounds` if the wrapper starts the server with
-//! `CORACLE__TEST__MUTANT=ignores-bounds`, and `exactly-once --fresh-ids` equals
+//! `split` detects `serves-foreign-keys`; `merge` detects `takes-nothing-in`. `reads` detects
+//! `ignores-bounds` with `--set test.mutant=ignores-bounds`, and `exactly-once --fresh-ids` equals
 //! `retries-under-new-ids`. Real processes miss mutants that need a crash within a millisecond, a
 //! long history or log, a clock error too small for a node to notice, short deadlines or concurrent
 //! snapshots.

@@ -35,8 +35,6 @@ const RECOVERY_DEADLINE: Duration = Duration::from_secs(20);
 /// The checked load. Few keys make a read of a recent write likely.
 const SHAPE: LoadShape =
     LoadShape { keys: 300, scans: 0, deadline: RECOVERY_DEADLINE, ..LoadShape::LIGHT };
-/// Number of its requests that must succeed, because a failed one has no answer to check.
-const ANSWERED_MIN: usize = 100;
 
 /// Minimum observation time after a fault.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -97,10 +95,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
             load.enter("failovers");
             rounds(opts, testbed, &writers.ledger).await
         };
-        let report = testbed.beside_checked_load(client, SHAPE, steps).await?;
-        let answered = report.requests() - report.failed();
-        let claim = format!("{answered} checked requests succeed, at least {ANSWERED_MIN}");
-        testbed.require(&claim, answered >= ANSWERED_MIN);
+        testbed.beside_checked_load(client, SHAPE, steps).await?;
         seldom.finish(testbed).await;
         testbed.stop_write_load(writers).await
     })

@@ -1,8 +1,5 @@
 //! Saturates a healthy cluster with writes and checks that no election occurs: followers must not
 //! mistake a busy leader for a dead one.
-//!
-//! Measured on two cores: ten minutes at 10,000 writes per second caused no election and lost no
-//! write.
 
 use std::time::Duration;
 
@@ -65,6 +62,6 @@ async fn steps(opts: &Options, testbed: &mut Testbed) -> Result<(), String> {
     }
     let claim =
         format!("{acknowledged} writes by {} writers cause no election", per_shard * shards);
-    testbed.require(&claim, elections == 0);
+    testbed.require(&claim, acknowledged > 0 && elections == 0);
     testbed.stop_write_load(load).await
 }

@@ -22,6 +22,9 @@ use crate::cluster::process::Setup;
 pub(crate) const SHORT_LOG: [&str; 2] =
     ["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
 
+/// Requests of a checked load that must succeed, because a failed one has no answer to check.
+const ANSWERED_MIN: usize = 100;
+
 /// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(15);
 /// Concurrency and timeout of [`put_all`].
@@ -96,7 +99,7 @@ impl Testbed {
     }
 
     /// Runs `steps` beside a checked load, and prints its phases. Their error, wrong answers and
-    /// lost writes become violations. Whether requests may fail is for the caller to judge.
+    /// lost writes become violations. Whether some requests may fail is for the caller to judge.
     pub(crate) async fn beside_checked_load(
         &mut self,
         client: Client,
@@ -112,6 +115,9 @@ impl Testbed {
         let wrong: Vec<String> = report.phases.iter().flat_map(|it| it.wrong.clone()).collect();
         self.check("every answer is right", &wrong);
         self.check("no acknowledged write is lost", &report.lost);
+        let answered = report.requests() - report.failed();
+        let claim = format!("{answered} checked requests succeed, at least {ANSWERED_MIN}");
+        self.require(&claim, answered >= ANSWERED_MIN);
         Ok(report)
     }
 
