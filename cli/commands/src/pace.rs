@@ -116,10 +116,17 @@ impl Turn<'_> {
     }
 
     /// Notes a failed attempt of a caller that keeps its turn, and decides itself when to give up.
-    pub(crate) fn slow_down(&mut self) {
-        let now = Instant::now();
-        self.pace.state().limit.lower(self.started, now);
-        self.started = now;
+    pub(crate) fn slow_down(&self) {
+        self.pace.state().limit.lower(self.started, Instant::now());
+    }
+
+    /// Keeps the turn for another attempt, unless more records are in flight than the limit allows.
+    pub(crate) fn renew(mut self) -> Option<Self> {
+        self.started = Instant::now();
+        let state = self.pace.state();
+        let fits = state.in_flight <= state.limit.writes;
+        drop(state);
+        fits.then_some(self)
     }
 
     /// Ends an attempt that is worth repeating, for a record that has been waiting `since` then.

@@ -22,12 +22,15 @@ use super::position::Counts;
 use super::retry::{Retries, call};
 use super::task::Pacer;
 
-/// Maximum records in flight: what one node's pipeline takes singly. Further ones wait here, where
+/// Maximum records in flight: a full batch for each file in progress. Further ones wait here, where
 /// neither their timeout nor their time to live is running.
-const RECORDS_IN_FLIGHT_MAX: usize = 1_024;
+const RECORDS_IN_FLIGHT_MAX: usize = 4_096;
 
 /// Timeout of one write. It bounds how late a time to live begins.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout of one read. The reads of all batches in progress share the link, with up to 16 MiB.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Times a record is written before a wrong read-back fails the restore.
 const WRITES_PER_RECORD_MAX: u32 = 4;
@@ -86,7 +89,8 @@ impl Target {
 
     async fn read(&self, items: &[Item]) -> Result<Vec<Option<Entry>>, Failure> {
         let keys: Vec<Bytes> = items.iter().map(|item| item.key.clone()).collect();
-        let entries = call(|| self.handle.multi_get(keys.clone()).into_future()).await;
+        let read = || self.handle.multi_get(keys.clone()).timeout(READ_TIMEOUT).into_future();
+        let entries = call(read).await;
         entries.map_err(|error| Failure::call(format!("read keyspace {}", self.name), &error))
     }
 
@@ -190,7 +194,8 @@ impl Writer {
         let keys: Vec<Bytes> = absent.iter().map(|at| items[*at].key.clone()).collect();
         let mut retries = Retries::new();
         let entries = loop {
-            let error = match target.handle.multi_get(keys.clone()).at(self.began).await {
+            let read = target.handle.multi_get(keys.clone()).timeout(READ_TIMEOUT);
+            let error = match read.at(self.began).await {
                 Ok(entries) => break entries,
                 Err(error) => error,
             };
@@ -316,7 +321,7 @@ impl Writer {
         &self,
         target: &Target,
         group: &[(&Item, Step)],
-        mut turn: Turn<'_>,
+        turn: Turn<'_>,
         on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
         self.check_failed()?;
@@ -353,10 +358,17 @@ impl Writer {
         step: Step,
         mut may_be_applied: bool,
     ) -> Result<Fate, Failure> {
-        let mut retries = Retries::new();
-        // Kept for the retries: behind thousands of records, they would outlast their limit.
-        let mut turn = self.in_flight.turn(1).await.expect("a restore's pace never gives up");
+        let (mut kept, mut retries) = (None, Retries::new());
         loop {
+            // Retries keep the turn while it fits the limit, and so end an outage in time. The wait
+            // for a new turn, behind thousands of records, does not count as an outage.
+            let turn = match kept.take().and_then(Turn::renew) {
+                Some(turn) => turn,
+                None => {
+                    retries = Retries::new();
+                    self.in_flight.turn(1).await.expect("a restore's pace never gives up")
+                }
+            };
             self.check_failed()?;
             let error = match target.send(item, step).await {
                 Ok(None) => return Ok(Fate::Expired),
@@ -379,6 +391,7 @@ impl Writer {
                 Err(error) => error,
             };
             turn.slow_down();
+            kept = Some(turn);
             may_be_applied |= error.outcome() != Outcome::NotApplied;
             self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
             if let Err(error) = retries.after(error).await {

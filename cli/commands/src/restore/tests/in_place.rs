@@ -1,6 +1,8 @@
 //! Tests restores into open keyspaces.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +11,7 @@ use coracle_client::admin::RestoreStep;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
 use coracle_client::{EntityRule, Version};
 use coracle_proto::credentials::Sha256;
+use futures_util::future::try_join_all;
 
 use super::fixture::{Fixture, ORDERS, keyspace, parse, record, users};
 use crate::backup::erasures::Known;
@@ -219,6 +222,30 @@ async fn an_outage_ends_the_writes_in_time_however_many_wait() {
     let steps = vec![Step::Put(None); items.len()];
     let writes = writer.apply_all(&writer.targets[0], &items, &steps);
     assert!(tokio::time::timeout(Duration::from_secs(400), writes).await.unwrap().is_err());
+}
+
+#[tokio::test]
+async fn retries_obey_a_lowered_limit() {
+    let fixture = Fixture::on(FakeCluster::shape().shards(64).start()).await;
+    fixture.put("users", "b", "new").await;
+    tokio::time::pause();
+    fixture.cluster.delay(Duration::from_secs(3_600));
+    let item = |n: usize| Item {
+        key: n.to_string().into(),
+        value: "old".into(),
+        expiry: Expiry::Never,
+        is_erased: false,
+    };
+    let (writer, items) = (writer(&fixture), Vec::from_iter((0..32).map(|n| [item(n)])));
+    let steps = [Step::Put(None)];
+    let writes = items.iter().map(|item| writer.apply_all(&writer.targets[0], item, &steps));
+    let mut writes = pin!(try_join_all(writes));
+    let mut sent_in_a_minute = async || {
+        assert!(tokio::time::timeout(Duration::from_secs(60), &mut writes).await.is_err());
+        BTreeSet::from_iter(fixture.cluster.take_requests().into_iter().map(|it| it.key)).len()
+    };
+    assert!(sent_in_a_minute().await >= 32);
+    assert_eq!(sent_in_a_minute().await, 4);
 }
 
 #[tokio::test]
