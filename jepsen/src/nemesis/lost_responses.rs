@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::Injector;
 
 /// Maximum wait for a split or merge to start.
-const RESHAPE_WAIT: Duration = Duration::from_secs(4);
+pub(super) const RESHAPE_WAIT: Duration = Duration::from_secs(4);
 /// Delay of the reshape, during which writes are applied but not acknowledged.
 const RESHAPE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum wait for the reshape to complete.
@@ -20,7 +20,8 @@ impl Injector<'_> {
     /// Lets writes through but drops all responses, from the split or freeze command until the keys
     /// have moved.
     pub(super) async fn drop_responses_in_reshape(&self, end: Instant) {
-        if !self.delay_command(&[Failpoint::Split, Failpoint::Freeze], RESHAPE_DELAY, end).await {
+        let commands = [Failpoint::Split, Failpoint::Freeze];
+        if !self.delay_command(&commands, RESHAPE_DELAY, RESHAPE_WAIT, end).await {
             return;
         }
         // Earlier completions belong to an earlier command.
@@ -46,16 +47,17 @@ impl Injector<'_> {
     }
 
     /// Delays the next of these commands of a reshape, and waits until that delay begins. Returns
-    /// false if none comes.
+    /// false if none comes within `timeout`.
     pub(super) async fn delay_command(
         &self,
         commands: &[Failpoint],
         delay: Duration,
+        timeout: Duration,
         end: Instant,
     ) -> bool {
         let began = Instant::now();
         self.cluster.failpoints.delay(commands, delay);
-        let has_started = self.wait(RESHAPE_WAIT, end, || self.is_hit_since(began, commands)).await;
+        let has_started = self.wait(timeout, end, || self.is_hit_since(began, commands)).await;
         self.cluster.failpoints.delay(&[], delay);
         has_started
     }

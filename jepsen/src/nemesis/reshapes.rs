@@ -11,7 +11,7 @@ use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
 use tokio::time::{Instant, timeout_at};
 
-use super::retries::Reshape;
+use super::retries::{FREEZE_WAIT, Reshape};
 use super::{Fault, Injector};
 use crate::cluster::failpoints::Trigger;
 
@@ -57,6 +57,8 @@ impl Injector<'_> {
             // A slow run promises progress, so nothing may hold its batches.
             if self.has_transactions && self.slowness.is_none() && self.one_in(2) {
                 let Some((reshape, sides)) = self.draw_reshape(&ring, splits) else { continue };
+                // Hardly any merge would finish within a short run.
+                let end = if splits { end } else { end + FREEZE_WAIT };
                 let timed = self.reshape_between_attempts(&client, reshape, sides, end);
                 // The run may end first.
                 let _ = timeout_at(end, timed).await;

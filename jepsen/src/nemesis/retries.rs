@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 
 use super::duplicates::{SEQUENCE_STEP, TIMEOUT};
-use super::lost_responses::RESHAPE_TIMEOUT;
+use super::lost_responses::{RESHAPE_TIMEOUT, RESHAPE_WAIT};
 use super::reshapes::ADMIN_TIMEOUT;
 use super::{Fault, Injector};
 use crate::observer::CommitPath::{OneEntry, TwoPhases};
@@ -56,6 +56,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SPLIT_DELAY: Duration = Duration::from_millis(20);
 /// Delay of the freeze command: enough for a prepare, and well within the limit of a freeze.
 const FREEZE_DELAY: Duration = Duration::from_millis(150);
+/// Maximum wait for the freeze command. A merge first moves both shards to the same nodes.
+pub(super) const FREEZE_WAIT: Duration = Duration::from_secs(10);
 /// Batches that race with a command. The last ones arrive after a split.
 const RACERS: u32 = 16;
 /// Time between two of them: about the shortest in which a split is proposed but not yet applied.
@@ -154,18 +156,18 @@ impl Injector<'_> {
         end: Instant,
     ) -> Option<(Vec<Batch>, Instant)> {
         let admin = client.admin();
-        let (command, delay) = match reshape {
+        let (command, delay, wait) = match reshape {
             Reshape::Split(shard, at) => {
                 let started = admin.split_shard(shard, SplitAt::Position(at), false);
                 timeout(ADMIN_TIMEOUT, started).await.ok()?.ok()?;
-                (Failpoint::Split, SPLIT_DELAY)
+                (Failpoint::Split, SPLIT_DELAY, RESHAPE_WAIT)
             }
             Reshape::Merge(left, right) => {
                 timeout(ADMIN_TIMEOUT, admin.merge_shards(left, right, false)).await.ok()?.ok()?;
-                (Failpoint::Freeze, FREEZE_DELAY)
+                (Failpoint::Freeze, FREEZE_DELAY, FREEZE_WAIT)
             }
         };
-        self.delay_command(&[command], delay, end).await.then_some(())?;
+        self.delay_command(&[command], delay, wait, end).await.then_some(())?;
         let (mut count, mut held_until) = (RACERS, Instant::now());
         if command == Failpoint::Freeze && self.mix.has(Fault::Points) {
             // The workload's coordinators wait too. A second racer would only meet a lock.
