@@ -11,12 +11,9 @@ use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
 use tokio::time::{Instant, timeout_at};
 
-use super::retries::{FREEZE_WAIT, Reshape};
+use super::retries::{ADMIN_TIMEOUT, FREEZE_WAIT, Reshape};
 use super::{Fault, Injector};
 use crate::cluster::failpoints::Trigger;
-
-/// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
-pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shard count at which only merges are requested, to bound the cost of a run.
 const SHARDS_MAX: usize = 8;

@@ -29,7 +29,6 @@ use tonic::transport::Channel;
 
 use super::duplicates::{SEQUENCE_STEP, TIMEOUT};
 use super::lost_responses::{RESHAPE_TIMEOUT, RESHAPE_WAIT};
-use super::reshapes::ADMIN_TIMEOUT;
 use super::{Fault, Injector};
 use crate::observer::CommitPath::{OneEntry, TwoPhases};
 
@@ -44,6 +43,8 @@ pub const OF_RETRIED_BATCHES: [Situation; 7] = [
     Situation::PrepareAfterOneEntry,
 ];
 
+/// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
+pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keyspace of the counters. No check reads all of it.
 const KEYSPACE: &str = "default";
 /// Keys that are tried to find one in an arc. A smaller arc is left alone.

@@ -1,10 +1,6 @@
 //! Measures a shard's write downtime when its leader is killed, paused or partitioned. Each round
 //! waits until the previous victim has caught up and is past its vote embargo. A light checked load
 //! runs beside the writers that measure the gaps.
-//!
-//! Write gaps measured on two cores: p50 594 ms, p99 833 ms, max 855 ms with `--kills 100`; over 30
-//! faults, p50 1,007 ms, max 1,019 ms with `--how stop`, and p50 1,012 ms, max 1,041 ms with `--how
-//! cut`.
 
 use std::time::Duration;
 

@@ -5,9 +5,6 @@
 //! writers and no scan. The whole keyspace is read before that period, to exclude the warm-up of
 //! the block cache and the allocator. The baseline for the failover phase kills the same number of
 //! servers, to exclude recovery.
-//!
-//! Measured with 1,000,000 keys and `--pause 20`: the client used 6 MiB, and each server at most 55
-//! MiB more than when idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
