@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_backup::manifest::Manifest;
 use coracle_client::admin::RestoreStep;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
@@ -146,13 +145,17 @@ async fn an_erasure_during_an_earlier_run_is_reported() {
     assert!(!fixture.restore("-k users --in-place").await.unwrap().erased_meanwhile);
 }
 
+fn old_item(key: impl ToString) -> Item {
+    let key = key.to_string().into();
+    Item { key, value: "old".into(), expiry: Expiry::Never, is_erased: false }
+}
+
 #[tokio::test]
 async fn a_key_that_is_written_after_it_was_compared_keeps_its_value() {
     let fixture = Fixture::new().await;
     let compared = fixture.client.keyspace("users").put("a", "1").await.unwrap().version;
     fixture.put("users", "a", "2").await;
-    let (writer, key, value) = (writer(&fixture), Bytes::from("a"), Bytes::from("old"));
-    let items = vec![Item { key, value, expiry: Expiry::Never, is_erased: false }; 3];
+    let (writer, items) = (writer(&fixture), vec![old_item("a"); 3]);
     let steps = [Step::Put(None), Step::Put(Some(compared)), Step::Delete(compared)];
     let counts = writer.apply_all(&writer.targets[0], &items, &steps).await.unwrap();
     assert_eq!(counts, Counts { kept: 3, ..Counts::default() });
@@ -166,13 +169,7 @@ async fn a_batch_that_fails_spares_the_other_records() {
     {
         let fixture = Fixture::on(FakeCluster::shape().shards(1).start()).await;
         fixture.put("users", "b", "new").await;
-        let item = |key: &'static str| Item {
-            key: key.into(),
-            value: "old".into(),
-            expiry: Expiry::Never,
-            is_erased: false,
-        };
-        let (writer, items) = (writer(&fixture), ["a", "b", "c"].map(item));
+        let (writer, items) = (writer(&fixture), ["a", "b", "c"].map(old_item));
         if let Some(reason) = refusal {
             fixture.cluster.refuse(1, Refusal::new(reason));
         }
@@ -190,12 +187,7 @@ async fn batches_shrink_when_their_answers_are_slow() {
     let (writer, mut batches) = (writer(&fixture), Vec::new());
     tokio::time::pause();
     for (round, delay_ms) in [0, 800, 0].into_iter().enumerate() {
-        let item = |n: usize| Item {
-            key: format!("{round}-{n}").into(),
-            value: "old".into(),
-            expiry: Expiry::Never,
-            is_erased: false,
-        };
+        let item = |n: usize| old_item(format!("{round}-{n}"));
         fixture.cluster.delay(Duration::from_millis(delay_ms));
         let items: [Item; 16] = std::array::from_fn(item);
         let counts = writer.apply_all(&writer.targets[0], &items, &[Step::Put(None); 16]).await;
@@ -212,13 +204,7 @@ async fn an_outage_ends_the_writes_in_time_however_many_wait() {
     fixture.put("users", "b", "new").await;
     tokio::time::pause();
     fixture.cluster.delay(Duration::from_secs(3_600));
-    let item = |n: usize| Item {
-        key: n.to_string().into(),
-        value: "old".into(),
-        expiry: Expiry::Never,
-        is_erased: false,
-    };
-    let (writer, items) = (writer(&fixture), Vec::from_iter((0..512).map(item)));
+    let (writer, items) = (writer(&fixture), Vec::from_iter((0..512).map(old_item)));
     let steps = vec![Step::Put(None); items.len()];
     let writes = writer.apply_all(&writer.targets[0], &items, &steps);
     assert!(tokio::time::timeout(Duration::from_secs(400), writes).await.unwrap().is_err());
@@ -230,13 +216,7 @@ async fn retries_obey_a_lowered_limit() {
     fixture.put("users", "b", "new").await;
     tokio::time::pause();
     fixture.cluster.delay(Duration::from_secs(3_600));
-    let item = |n: usize| Item {
-        key: n.to_string().into(),
-        value: "old".into(),
-        expiry: Expiry::Never,
-        is_erased: false,
-    };
-    let (writer, items) = (writer(&fixture), Vec::from_iter((0..32).map(|n| [item(n)])));
+    let (writer, items) = (writer(&fixture), Vec::from_iter((0..32).map(|n| [old_item(n)])));
     let steps = [Step::Put(None)];
     let writes = items.iter().map(|item| writer.apply_all(&writer.targets[0], item, &steps));
     let mut writes = pin!(try_join_all(writes));
