@@ -97,6 +97,8 @@ fn contexts_are_kept_in_a_private_file() {
     run(&home, &["context", "use", "-"], 0);
     let shown = text(&run(&home, &["context", "show"], 0).stdout);
     assert!(shown.contains("context a") && shown.contains("current context"), "{shown}");
+    let replaced = text(&run(&home, &["context", "add", "a", "h4:7400"], 0).stdout);
+    assert_eq!(replaced, "a replaced without its former --keyspace\n");
     run(&home, &["context", "use", "c"], 2);
     run(&home, &["get", "a", "--context", "c"], 2);
     run(&home, &["context", "rm", "a"], 0);

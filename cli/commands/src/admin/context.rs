@@ -91,19 +91,12 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             let endpoints = addresses(&nodes, "the command")?;
             let Auth { credentials, token_file, node_name, .. } = Auth::to_store(global)?;
             let entry = ContextEntry { endpoints, keyspace, credentials, token_file, node_name };
-            let mut is_first = false;
+            let mut outcome = String::new();
             Contexts::update(&path, |contexts| {
-                contexts.contexts.insert(name.clone(), entry);
-                is_first = contexts.current.is_none();
-                if is_first {
-                    contexts.set_current(&name);
-                }
+                outcome = add(contexts, &name, entry);
                 Ok(())
             })?;
-            output.line(&match is_first {
-                true => format!("{name} added and set as the current context"),
-                false => format!("{name} added. Next: coracle context use {name}"),
-            })
+            output.line(&outcome)
         }
         Context::Rm { name } => {
             Contexts::update(&path, |contexts| {
@@ -112,6 +105,42 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             output.line(&format!("{name} removed"))
         }
     }
+}
+
+/// Adds or replaces a context, and says what has happened.
+fn add(contexts: &mut Contexts, name: &str, new: ContextEntry) -> String {
+    let mut outcome = match contexts.contexts.get(name) {
+        None => format!("{name} added"),
+        Some(old) => {
+            let kept = flags(&new);
+            let lost = Vec::from_iter(flags(old).into_iter().filter(|flag| !kept.contains(flag)));
+            match lost.is_empty() {
+                true => format!("{name} replaced"),
+                false => format!("{name} replaced without its former {}", lost.join(", ")),
+            }
+        }
+    };
+    contexts.contexts.insert(name.to_owned(), new);
+    match contexts.current.as_deref() {
+        None => {
+            contexts.set_current(name);
+            outcome.push_str(" and set as the current context");
+        }
+        Some(current) if current == name => {}
+        Some(_) => outcome.push_str(&format!(". Next: coracle context use {name}")),
+    }
+    outcome
+}
+
+/// Returns the flags whose values a context stores.
+fn flags(entry: &ContextEntry) -> Vec<&'static str> {
+    let stored = [
+        ("--keyspace", entry.keyspace.is_some()),
+        ("--credentials", entry.credentials.is_some()),
+        ("--token-file", entry.token_file.is_some()),
+        ("--node-name", entry.node_name.is_some()),
+    ];
+    stored.into_iter().filter_map(|(flag, is_stored)| is_stored.then_some(flag)).collect()
 }
 
 fn check_exists(contexts: &Contexts, name: &str) -> Result<(), Failure> {
