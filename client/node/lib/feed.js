@@ -355,7 +355,9 @@ class Subscription {
       if (!onGap) {
         const message =
           `subscription "${fields.name}" has lost changes (${JSON.stringify(answer)}): rebuild ` +
-          "what depends on them from a snapshot, and pass onGap to consume() to go on after a gap";
+          "what depends on them from a snapshot. Each of the 64 partitions throws its gap once, " +
+          "so pass onGap to consume() to go on after them, or skip to the present with " +
+          `\`coracle subscription seek ${fields.name} --now\``;
         throw new CoracleError({ kind: "VersionGone", message });
       }
       onGap(answer);

@@ -382,7 +382,9 @@ class Subscription(_Source[Mode]):
     def _refuse_gap(self, gap: Gap) -> None:
         message = (
             f"subscription {self.name!r} has lost changes ({gap}): rebuild what depends on them "
-            "from a snapshot, and pass on_gap to consume() to go on after a gap"
+            "from a snapshot. Each of the 64 partitions raises its gap once, so pass on_gap to "
+            "consume() to go on after them, or skip to the present with "
+            f"`coracle subscription seek {self.name} --now`"
         )
         raise create_error(message, {"kind": "VersionGone"})
 

@@ -108,7 +108,7 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         ),
         Problem::SubscriptionGap => draft.advice(
             "rebuild what its members maintain from a snapshot, then run coracle subscription \
-             seek; see coracle doctor --explain subscription_gap",
+             seek NAME --now; see coracle doctor --explain subscription_gap",
         ),
         Problem::SubscriptionNotHeld => draft.advice(
             "if its keyspace is gone, remove the subscription and create it again; see coracle \

@@ -177,15 +177,12 @@ fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
         false => return None,
     };
     let [lag, keep] = [lag, keep].map(|it| span(u64::try_from(it.as_millis()).unwrap_or(u64::MAX)));
-    Some(NodeProblem {
-        name: problem.name().to_owned(),
-        detail: format!(
-            "subscription {name} of keyspace {keyspace} {outcome}: it is {lag} behind, and keeps \
-             changes for {keep}"
-        ),
-        next: format!("coracle doctor --explain {problem}"),
-        shards: Vec::new(),
-    })
+    let cause = match *has_gap && subscription.lag <= subscription.keep {
+        true => " to a restore, a full disk or a change log that was off".to_owned(),
+        false => format!(": it is {lag} behind, and keeps changes for {keep}"),
+    };
+    let detail = format!("subscription {name} of keyspace {keyspace} {outcome}{cause}");
+    Some(feed_warning(problem, detail))
 }
 
 /// Returns one warning about all rounds that keep failing, if there are any.
@@ -391,9 +388,9 @@ mod tests {
         let late = warning(20, false).unwrap();
         assert_eq!(late.name, "subscription_late");
         assert!(late.detail.contains("mailer of keyspace orders is late: it is 20 min behind"));
-        // Full disks cause a gap at any lag.
-        for lag_minutes in [1, 50] {
-            assert_eq!(warning(lag_minutes, true).unwrap().name, "subscription_gap");
+        for (lag_minutes, cause) in [(1, "changes to a restore"), (50, "it is 50 min behind")] {
+            let gap = warning(lag_minutes, true).unwrap();
+            assert!(gap.name == "subscription_gap" && gap.detail.contains(cause), "{gap:?}");
         }
     }
 

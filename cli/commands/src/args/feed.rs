@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use coracle_client::queue::{Retries, TaskId};
 use coracle_client::subscription::Settings;
 use coracle_proto::units::parse_duration;
@@ -91,17 +91,18 @@ pub enum Subscription {
         coracle subscription seek mailer --after VERSION\n  \
         coracle subscription seek mailer --now\n\nRunning members continue from the new position. \
         Skipped changes are never delivered.")]
+    #[command(group(ArgGroup::new("position").required(true)))]
     Seek {
         /// Subscription name
         name: String,
         /// Deliver the changes above this version
-        #[arg(long, value_name = "VERSION", required_unless_present_any = ["now", "with_snapshot"], value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(long, value_name = "VERSION", group = "position", value_parser = clap::value_parser!(u64).range(1..))]
         after: Option<u64>,
         /// Skip all changes until now
-        #[arg(long, conflicts_with = "after")]
+        #[arg(long, group = "position")]
         now: bool,
         /// Skip all changes until now, and deliver the existing keys as puts
-        #[arg(long, conflicts_with_all = ["after", "now"])]
+        #[arg(long, group = "position")]
         with_snapshot: bool,
     },
     /// List a subscription's dead letters: the changes that have used up their attempts
