@@ -1,5 +1,5 @@
-//! Implements every command of `coracle` but `server`. It must not know Raft, storage or how a node
-//! works.
+//! Implements every command of `coracle` but `server` and `console`. It must not know Raft, storage
+//! or how a node works.
 
 pub mod quote;
 pub mod world;

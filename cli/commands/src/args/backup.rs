@@ -39,8 +39,8 @@ pub enum Backup {
         coracle backup status\n  \
         coracle backup status main -o json\n\nExits with code 4 if a backup's latest base failed, \
         if it lacks a keyspace whose restore was\nunfinished, or if the backup is late: without a \
-        complete base for 1.5 intervals and 10 minutes. So it does if\nthe newest restorable \
-        moment of a continuous backup is over a minute old.")]
+        complete base for 1.5 intervals and 10 minutes.\nA continuous backup is also late if its \
+        newest restorable moment is over a minute old.")]
     Status {
         /// Only this backup
         name: Option<String>,

@@ -83,7 +83,7 @@ pub fn failure(what: impl std::fmt::Display, error: &Error) -> Failure {
         ),
         Error::NoKey { .. } => Failure::new(Exit::Denied, text).next(format!(
             "pass a copy of the nodes' backup.keys with --key-file FILE, or in {KEYS_VARIABLE}; \
-             a key that was given is another one"
+             if you gave a key, it is another one"
         )),
         Error::Denied { .. } => Failure::new(Exit::Denied, text)
             .next("check the folder's permissions, or the bucket's credentials in the environment"),

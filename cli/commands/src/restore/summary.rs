@@ -118,6 +118,11 @@ impl Summary {
         for Sample { action, keyspace, escaped, .. } in &self.samples {
             text.push_str(&format!("\n  {action:<7} {keyspace} {escaped}"));
         }
+        let listed = self.samples.len() as u64;
+        let all = counts.restored + counts.reverted + counts.deleted;
+        if listed > 0 && all > listed {
+            text.push_str(&format!("\n  and {} more", count(all - listed)));
+        }
         text
     }
 
@@ -176,8 +181,9 @@ impl Summary {
         }
         if !self.subscriptions.is_empty() {
             notes.push(printable(&format!(
-                "warning: a base holds no changes, so these subscriptions have a gap: {}. Catch up \
-                 their consumers by a scan, and for each: coracle subscription seek NAME --now",
+                "warning: a restore brings back no unacknowledged changes, so these subscriptions \
+                 have a gap: {}. Catch up their consumers by a scan, and for each: coracle \
+                 subscription seek NAME --now",
                 self.subscriptions.join(", ")
             )));
         }

@@ -74,6 +74,7 @@ async fn a_dry_run_changes_nothing() {
     fixture.add_base(1, users(20, "a"));
     let summary = fixture.restore("--all --dry-run").await.unwrap();
     assert_eq!((summary.counts.restored, summary.samples.len()), (20, 5));
+    assert!(summary.text().ends_with("\n  and 15 more"), "{}", summary.text());
     assert!(fixture.contents("users").await.is_empty() && fixture.fences.borrow().is_empty());
 }
 
