@@ -5,6 +5,7 @@ Usage: traces.py MODE CORACLE HARNESS. The second node exports over gRPC, the ot
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import socket
@@ -139,8 +140,16 @@ def check_clients(client, addresses, harness):
     subprocess.run([harness, "traces", "--put", seeds, header], check=True, timeout=DEADLINE)
     expect("Rust", ids, replicas, "coracle put(")
 
-    client.batch([Put(f"{KEY}-{number}", VALUE) for number in range(2)])
-    expect("transaction", last_span()[1], replicas, "coracle step(")
+    puts = [Put(f"{KEY}-{number}", VALUE) for number in range(16)]
+    client.batch(puts)
+    expect("batch over both shards", last_span()[1], replicas, "coracle step(")
+    # Two of any three keys share a shard, and their batch has no steps.
+    trees = []
+    for pair in itertools.combinations(puts[:3], 2):
+        client.batch(list(pair))
+        expect("batch of two keys", last_span()[1], replicas, "coracle commit(")
+        trees.append(tree(*last_span()[1]))
+    assert any("coracle step" not in it for it in trees), trees
 
     for address in addresses:
         ids = plain_put(address)
@@ -204,7 +213,7 @@ def start_nodes(stack, program, http_port, grpc_port):
         nodes.append(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
         stack.callback(nodes[-1].wait)
         stack.callback(nodes[-1].kill)
-    init = [program, "init", "--nodes", "3", "--shards", "1", "--endpoints", clients[0]]
+    init = [program, "init", "--nodes", "3", "--shards", "2", "--endpoints", clients[0]]
     until = time.monotonic() + DEADLINE
     while subprocess.run(init, env=base, stdout=subprocess.DEVNULL, check=False).returncode:
         assert time.monotonic() < until, "the cluster did not start"
