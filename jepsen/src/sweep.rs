@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,11 +26,12 @@ const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_max=0:
 /// The prefix of the report line in a child's output.
 pub const REPORT_PREFIX: &str = "report: ";
 
+/// This path still leads to the running program after a build has replaced its file.
+const THIS_PROGRAM: &str = "/proc/self/exe";
+
 /// The parameters of a sweep.
 #[derive(Clone, Debug)]
 pub struct Sweep {
-    /// The harness executable.
-    pub program: PathBuf,
     /// The first seed.
     pub from: u64,
     /// Number of seeds.
@@ -99,7 +99,7 @@ impl Sweep {
 
     fn run_child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
         let tunables = std::env::var_os("GLIBC_TUNABLES").unwrap_or_else(|| MALLOC_TUNABLES.into());
-        let mut child = Command::new(&self.program)
+        let mut child = Command::new(THIS_PROGRAM)
             .env("GLIBC_TUNABLES", tunables)
             .args(["sim", "--seed", &seed.to_string(), "--report"])
             .args(params.args())

@@ -194,7 +194,7 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     for mutant in mutants.iter().copied() {
         let kind = RunKind::of(mutant);
         let kind = RunKind { feed: cmd.feed.or(kind.feed), ..kind };
-        let summary = sweep(cmd, cmd.seeds, Some(mutant), kind)?.run(|_| ());
+        let summary = sweep(cmd, cmd.seeds, Some(mutant), kind).run(|_| ());
         let (seeds, took) = (summary.reports.len(), format_secs(summary.elapsed));
         match found(&summary) {
             Some(Detection { seed, by }) => {
@@ -210,7 +210,7 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     }
     let mut is_sound = true;
     for (kind, seeds) in needed {
-        let control = sweep(cmd, seeds, None, kind)?;
+        let control = sweep(cmd, seeds, None, kind);
         let summary = control.run(|_| ());
         let (failed, took) = (summary.failed(), format_secs(summary.elapsed));
         let with = control.params.args().join(" ");
@@ -221,20 +221,14 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
         is_sound &= failed.is_empty();
     }
     match missed.is_empty() {
-        true => println!("all {} mutants were found", mutants.len()),
+        true if is_sound => println!("all {} mutants were found", mutants.len()),
+        true => println!("no verdict, because seeds also fail without a mutant"),
         false => println!("not found: {}", missed.join(", ")),
     }
     Ok(missed.is_empty() && is_sound)
 }
 
-fn sweep(
-    cmd: &Mutants,
-    seeds: u64,
-    mutant: Option<Mutant>,
-    kind: RunKind,
-) -> Result<Sweep, String> {
-    let program =
-        std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
+fn sweep(cmd: &Mutants, seeds: u64, mutant: Option<Mutant>, kind: RunKind) -> Sweep {
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
@@ -243,7 +237,7 @@ fn sweep(
     let ordinary = RunParams { regions, scaling, claims, ..ordinary };
     let params =
         RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
-    Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
+    Sweep { from, seeds, jobs, until_failure: mutant.is_some(), params }
 }
 
 /// Returns the workload that must detect a mutant of the change feed.

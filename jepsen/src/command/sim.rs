@@ -116,17 +116,15 @@ fn is_control(params: &RunParams) -> bool {
 }
 
 /// Prepares a sweep, which runs each seed in its own process.
-fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
-    let program =
-        std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
+fn sweep_of(sim: &Sim) -> Sweep {
     let (from, seeds) = (sim.from, sim.seeds);
     let jobs = sim.jobs.unwrap_or_else(cores);
     let (until_failure, params) = (is_control(&sim.params), sim.params.clone());
-    Ok(Sweep { program, from, seeds, jobs, until_failure, params })
+    Sweep { from, seeds, jobs, until_failure, params }
 }
 
 fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
-    let sweep = sweep_of(sim)?;
+    let sweep = sweep_of(sim);
     let report = sweep.run_seed(seed, &sim.params);
     println!("{}", sweep::line(&report));
     if report.violations.is_empty() {
@@ -147,7 +145,7 @@ fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
 }
 
 fn many_seeds(sim: &Sim) -> Result<bool, String> {
-    let sweep = sweep_of(sim)?;
+    let sweep = sweep_of(sim);
     let summary = sweep.run(|report| {
         println!("{}", sweep::line(report));
         for violation in &report.violations {

@@ -60,6 +60,17 @@ fn broken_rules_are_found_without_harm() {
 }
 
 #[test]
+fn a_sweep_outlives_its_programs_file() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = dir.path().join("harness");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_coracle-jepsen"), &program).unwrap();
+    let args = "sim --seeds 2 --jobs 1 --nodes 3 --seconds 1".split(' ');
+    let mut sweep = Command::new(&program).args(args).spawn().unwrap();
+    std::fs::remove_file(program).unwrap();
+    assert!(sweep.wait().unwrap().success());
+}
+
+#[test]
 fn same_seed_gives_the_same_trace() {
     for seed in ["3", "8"] {
         let args = ["--seed", seed, "--seconds", "10", "--trace"];
