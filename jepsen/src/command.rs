@@ -105,7 +105,7 @@ pub enum Command {
         coracle-jepsen doctor --only killed,disk-full --real-time\n  \
         coracle-jepsen doctor --quiet 30m")]
     Doctor(doctor::Options),
-    /// Writes the page on downtime per fault from the results of a run
+    /// Prints the table of downtime per fault from the results of a run
     Table(chaos::TableOptions),
     /// Checks random crash histories of the shared log against a model
     LogHistories(LogHistories),
@@ -241,7 +241,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Clocks(cmd) => chaos::run_cases(Suite::Clocks, cmd),
         Command::Copies(cmd) => chaos::run_cases(Suite::Copies, cmd),
         Command::Doctor(cmd) => doctor::run(&cmd),
-        Command::Table(cmd) => chaos::table(&cmd.dir, &cmd.out),
+        Command::Table(cmd) => chaos::table(&cmd.dir, cmd.out.as_deref()),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
         Command::Scale(cmd) => crate::scale::run(&cmd),
         Command::Failover(cmd) => failover::run(&cmd),
