@@ -26,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Log segment size. A segment's trailing zeros are not stored in the golden file.
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
+/// The releases that have an archive, each with its active version.
+const RELEASES: [(&str, u32); 5] =
+    [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4), ("0.5.0", 5)];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")
@@ -288,7 +291,7 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
 
 #[test]
 fn directories_of_every_release_open_whole_and_take_writes() {
-    for (release, active_version) in [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4)] {
+    for (release, active_version) in RELEASES {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["data"];
         let node = Node::start(home.path(), &home.path().join("data"));
@@ -306,7 +309,8 @@ fn directories_of_every_release_open_whole_and_take_writes() {
 
 #[test]
 fn backups_of_every_release_restore_whole() {
-    for release in ["0.2.0", "0.3.0", "0.4.0"] {
+    // The first release had no backups.
+    for (release, _) in &RELEASES[1..] {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["backup"];
         let node = Node::start(home.path(), &home.path().join("empty"));

@@ -45,6 +45,11 @@ def write(turn):
     run("put", f"empty/{turn}", "")
     run("put", f"large/{turn}", "0123456789" * 2000)
     run("put", "--encoding", "hex", f"ff00{turn:02x}", "00ff80")
+    if VERSION >= (0, 5):
+        # Of three entities on two shards, two share a shard, whose commit has its own format.
+        for pair in "ab", "ac", "bc":
+            run("batch", "-k", "orders", *(f"put {it}/{pair}{turn} paired" for it in pair))
+        run("batch", *(f"put batch/{number}/{turn} spread" for number in range(16)))
     time.sleep(2)
 
 
