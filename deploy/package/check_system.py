@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -14,7 +15,7 @@ import network
 from cluster import DATA, NUMBERS, SEEDS, Cluster
 from host import CHECKOUT, Failure, expect, retry, scratch_directory, write
 from machine import SYSTEM_PATH, Boot, Machine
-from payload import COMPLETIONS, DOCUMENTS, NEEDRESTART
+from payload import COMPLETIONS, DOCUMENTS, LINK, NEEDRESTART
 from release import Release
 
 SETTINGS = "/etc/coracle/coracle.toml"
@@ -34,19 +35,20 @@ class Procedure:
 _UNPACK = "tar -xzf $PACKAGE -C /usr/local --strip-components=1 --no-overwrite-dir"
 # rpm does not know Debian's packages. check_container.py checks the dependencies.
 _RPM = "rpm --upgrade --nodeps $PACKAGE"
+[_DELETE] = re.findall(r"```bash\n([^`]+)", (CHECKOUT / "docs/install.md").read_text())
 PROCEDURES = {
     "deb": Procedure("/usr", "dpkg -i $PACKAGE", "dpkg -i $PACKAGE", "dpkg --purge coracle"),
     "rpm": Procedure("/usr", _RPM, _RPM, "rpm --erase coracle"),
     "tarball": Procedure(
         "/usr/local",
         install=f"""{_UNPACK}
-            id coracle || useradd --system --user-group --home-dir {DATA} coracle
+            id coracle || useradd --system --user-group --home-dir {DATA} \
+                --shell /usr/sbin/nologin coracle
             install -D -m 0644 /usr/local/share/coracle/coracle.toml {SETTINGS}
             install -D -m 0644 /usr/local/share/coracle/needrestart.conf /{NEEDRESTART}
             systemctl daemon-reload""",
         upgrade=f"{_UNPACK}; systemctl daemon-reload",
-        remove="""systemctl disable --now coracle
-            find /usr/local -name '*coracle*' -prune -exec rm -r {} +""",
+        remove=f"bash -ec {shlex.quote(_DELETE)}",
     ),
 }
 
@@ -60,6 +62,9 @@ FILES = (
     f"{DOCUMENTS}/LICENSE-MIT",
     f"{DOCUMENTS}/THIRD-PARTY-LICENSES.txt",
 )
+
+# An operator's own files, which a removal must keep.
+OWN_FILES = ("/usr/local/coracle", "/usr/local/bin/coracle-check", "/usr/local/etc/coracle.key")
 
 # Tests the packaged program with the packaged harness, without root.
 UNDER_FAULTS = """cd /tmp; setpriv --reuid=nobody --regid=nogroup --clear-groups \
@@ -238,6 +243,9 @@ def _expect_installed(machine: Machine, procedure: Procedure) -> None:
     expect(state == ["inactive", "disabled"], f"after the installation, the unit is {state}")
     for file in FILES:
         expect(machine.path(f"{procedure.prefix}/{file}").is_file(), f"{file} is not installed")
+    for page in machine.path(f"{procedure.prefix}/{DOCUMENTS}").glob("*.md"):
+        for link in LINK.finditer(page.read_text()):
+            expect((page.parent / link["path"]).exists(), f"{page.name} has a dead link: {link[0]}")
     machine.run("coracle", "config", "check", SETTINGS)
     machine.run("perl", "-e", NEEDRESTART_SKIPS_THE_NODE)
 
@@ -277,7 +285,11 @@ def _start(cluster: Cluster) -> None:
 
 
 def _remove(machine: Machine, procedure: Procedure) -> None:
+    machine.run("touch", *OWN_FILES)
     machine.shell(procedure.remove)
+    lost = [file for file in OWN_FILES if not machine.path(file).exists()]
+    expect(not lost, f"the removal deleted {', '.join(lost)}")
+    machine.run("rm", *OWN_FILES)
     state = [_property(machine, name) for name in ("ActiveState", "Result")]
     expect(state == ["inactive", "success"], f"after the removal, the unit is {state}")
     left = machine.shell("find /usr /etc/systemd -name '*coracle*'")

@@ -2,8 +2,10 @@
 
 import gzip
 import os
+import re
 import shutil
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import elf
@@ -18,6 +20,9 @@ UNITS = ("lib/systemd/system/coracle.service", "lib/systemd/system/coracle-stand
 DOCUMENTS = "share/doc/coracle"
 PROTOS = "share/coracle/proto/coracle/v1"
 NEEDRESTART = "etc/needrestart/conf.d/coracle.conf"
+
+# A link or picture in Markdown that names a file.
+LINK = re.compile(r"!?\[(?P<text>[^][]+)\]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]+)?\)")
 
 
 @dataclass(frozen=True)
@@ -65,9 +70,7 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
         write(prefix / "share/coracle/monitoring" / file.name, file.read_text())
     for file in tree.glob("proto/proto/coracle/v1/*.proto"):
         write(prefix / PROTOS / file.name, file.read_text())
-    for pattern in ("docs/*.md", "docs/coracle.toml", "CHANGELOG.md", "*LICENSE*"):
-        for file in tree.glob(pattern):
-            write(prefix / DOCUMENTS / file.name, file.read_text())
+    _add_documents(tree, prefix / DOCUMENTS)
     for shell, path in COMPLETIONS.items():
         write(prefix / path, run(installed, "completion", shell))
 
@@ -77,6 +80,21 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
     for page in list(manual.iterdir()):
         Path(f"{page}.gz").write_bytes(gzip.compress(page.read_bytes(), mtime=0))
         page.unlink()
+
+
+def _add_documents(tree: Path, directory: Path) -> None:
+    """Copies the manual into one directory. A link to any other file becomes that file's name."""
+    patterns = ("docs/*.md", "docs/coracle.toml", "CHANGELOG.md", "SECURITY.md", "*LICENSE*")
+    files = {file for pattern in patterns for file in tree.glob(pattern)}
+
+    def relink(page: Path, link: re.Match[str]) -> str:
+        target = (page.parent / link["path"]).resolve()
+        if target in files:
+            return f"[{link['text']}]({target.name}{link['anchor'] or ''})"
+        return f"{link['text']} (`{target.relative_to(tree)}` in the repository)"
+
+    for file in files:
+        write(directory / file.name, LINK.sub(partial(relink, file), file.read_text()))
 
 
 def add_program(program: Path, installed: Path, *options: str) -> None:

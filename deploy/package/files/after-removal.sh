@@ -4,5 +4,5 @@ if [ -d /run/systemd/system ]; then
   systemctl daemon-reload || true
 fi
 if [ -d /var/lib/coracle ]; then
-  echo 'coracle: the data stays in /var/lib/coracle'
+  echo 'coracle: the data stays in node.data_dir, by default /var/lib/coracle'
 fi
