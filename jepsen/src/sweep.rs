@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,11 +54,11 @@ pub struct Summary {
 }
 
 impl Sweep {
-    /// Runs all seeds and calls `on_report` with every report.
-    pub fn run(&self, on_report: impl Fn(&Report) + Sync) -> Summary {
+    /// Runs all seeds and calls `on_report` with every report. Fails if a seed cannot start.
+    pub fn run(&self, on_report: impl Fn(&Report) + Sync) -> Result<Summary, String> {
         let began = Instant::now();
         let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-        let reports = Mutex::new(BTreeMap::new());
+        let (reports, start_error) = (Mutex::new(BTreeMap::new()), OnceLock::new());
         thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| {
@@ -68,7 +68,14 @@ impl Sweep {
                             return;
                         }
                         let seed_began = Instant::now();
-                        let mut report = self.run_seed(self.from + at, &self.params);
+                        let mut report = match run_seed(self.from + at, &self.params) {
+                            Ok(report) => report,
+                            Err(error) => {
+                                start_error.get_or_init(|| error);
+                                stop.store(true, Ordering::SeqCst);
+                                return;
+                            }
+                        };
                         report.real_ms = seed_began.elapsed().as_millis() as u64;
                         on_report(&report);
                         let failed = !report.violations.is_empty();
@@ -79,47 +86,56 @@ impl Sweep {
                 });
             }
         });
-        let reports = reports.into_inner().expect("the lock is not poisoned");
-        Summary { reports, elapsed: began.elapsed() }
-    }
-
-    /// Runs one seed.
-    pub fn run_seed(&self, seed: u64, params: &RunParams) -> Report {
-        let failed = |why: String| Report { seed, violations: vec![why], ..Report::default() };
-        match self.run_child(seed, params) {
-            Ok(output) => {
-                let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_PREFIX));
-                let report = line.and_then(|line| serde_json::from_str(line).ok());
-                report
-                    .unwrap_or_else(|| failed(format!("the run ended without a report:\n{output}")))
-            }
-            Err(error) => failed(error.to_string()),
+        if let Some(error) = start_error.into_inner() {
+            return Err(error);
         }
+        let reports = reports.into_inner().expect("the lock is not poisoned");
+        Ok(Summary { reports, elapsed: began.elapsed() })
     }
+}
 
-    fn run_child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
-        let tunables = std::env::var_os("GLIBC_TUNABLES").unwrap_or_else(|| MALLOC_TUNABLES.into());
-        let mut child = Command::new(THIS_PROGRAM)
-            .env("GLIBC_TUNABLES", tunables)
-            .args(["sim", "--seed", &seed.to_string(), "--report"])
-            .args(params.args())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()?;
-        let mut out = child.stdout.take().expect("stdout is piped");
-        let mut err = child.stderr.take().expect("stderr is piped");
-        let (out, err, ended) = thread::scope(|scope| {
-            let out = scope.spawn(move || text(&mut out));
-            let err = scope.spawn(move || text(&mut err));
-            let ended = wait(&mut child);
-            (out.join().unwrap_or_default(), err.join().unwrap_or_default(), ended)
-        });
-        match ended? {
-            true => Ok(format!("{err}{out}")),
-            false => {
-                Err(io::Error::other(format!("the run did not end within {SEED_TIMEOUT:?}\n{err}")))
-            }
+/// Runs one seed. A run that crashes or hangs has a violation. One that cannot start is an error,
+/// because it says nothing about the cluster.
+pub fn run_seed(seed: u64, params: &RunParams) -> Result<Report, String> {
+    let child = spawn(seed, params).map_err(|error| {
+        format!("seed {seed} cannot start: {error}; lower --jobs, or check `ulimit -a`")
+    })?;
+    let failed = |why: String| Report { seed, violations: vec![why], ..Report::default() };
+    Ok(match output_of(child) {
+        Ok(output) => {
+            let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_PREFIX));
+            let report = line.and_then(|line| serde_json::from_str(line).ok());
+            report.unwrap_or_else(|| failed(format!("the run ended without a report:\n{output}")))
+        }
+        Err(error) => failed(error.to_string()),
+    })
+}
+
+fn spawn(seed: u64, params: &RunParams) -> io::Result<Child> {
+    let tunables = std::env::var_os("GLIBC_TUNABLES").unwrap_or_else(|| MALLOC_TUNABLES.into());
+    Command::new(THIS_PROGRAM)
+        .env("GLIBC_TUNABLES", tunables)
+        .args(["sim", "--seed", &seed.to_string(), "--report"])
+        .args(params.args())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+}
+
+fn output_of(mut child: Child) -> io::Result<String> {
+    let mut out = child.stdout.take().expect("stdout is piped");
+    let mut err = child.stderr.take().expect("stderr is piped");
+    let (out, err, ended) = thread::scope(|scope| {
+        let out = scope.spawn(move || text(&mut out));
+        let err = scope.spawn(move || text(&mut err));
+        let ended = wait(&mut child);
+        (out.join().unwrap_or_default(), err.join().unwrap_or_default(), ended)
+    });
+    match ended? {
+        true => Ok(format!("{err}{out}")),
+        false => {
+            Err(io::Error::other(format!("the run did not end within {SEED_TIMEOUT:?}\n{err}")))
         }
     }
 }

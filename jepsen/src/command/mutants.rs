@@ -194,7 +194,7 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     for mutant in mutants.iter().copied() {
         let kind = RunKind::of(mutant);
         let kind = RunKind { feed: cmd.feed.or(kind.feed), ..kind };
-        let summary = sweep(cmd, cmd.seeds, Some(mutant), kind).run(|_| ());
+        let summary = sweep(cmd, cmd.seeds, Some(mutant), kind).run(|_| ())?;
         let (seeds, took) = (summary.reports.len(), format_secs(summary.elapsed));
         match found(&summary) {
             Some(Detection { seed, by }) => {
@@ -211,7 +211,7 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     let mut is_sound = true;
     for (kind, seeds) in needed {
         let control = sweep(cmd, seeds, None, kind);
-        let summary = control.run(|_| ());
+        let summary = control.run(|_| ())?;
         let (failed, took) = (summary.failed(), format_secs(summary.elapsed));
         let with = control.params.args().join(" ");
         println!("without a mutant: {seeds} seeds with {with}, {} failed, {took}", failed.len());

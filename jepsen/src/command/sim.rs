@@ -124,29 +124,28 @@ fn sweep_of(sim: &Sim) -> Sweep {
 }
 
 fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
-    let sweep = sweep_of(sim);
-    let report = sweep.run_seed(seed, &sim.params);
+    let report = sweep::run_seed(seed, &sim.params)?;
     println!("{}", sweep::line(&report));
     if report.violations.is_empty() {
         return Ok(true);
     }
-    minimize_failure(&sweep, &report, SEED_SHRINK_MAX);
+    minimize_failure(&sim.params, &report, SEED_SHRINK_MAX);
     Ok(false)
 }
 
-fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
+fn minimize_failure(params: &RunParams, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
-    let smaller =
-        minimize::minimize(&sweep.params, failed, until, |params| sweep.run_seed(seed, params));
+    // A smaller run that cannot start is skipped, like one that passes.
+    let run = |params: &RunParams| sweep::run_seed(seed, params).unwrap_or_default();
+    let smaller = minimize::minimize(params, failed, until, run);
     println!("seed {seed} violates: {}", minimize::rule_of(&failed.violations[0]));
     println!("smallest failing run of {} tried:", smaller.tries + 1);
     println!("  {}", sweep::reproduction(seed, &smaller.params));
 }
 
 fn many_seeds(sim: &Sim) -> Result<bool, String> {
-    let sweep = sweep_of(sim);
-    let summary = sweep.run(|report| {
+    let summary = sweep_of(sim).run(|report| {
         println!("{}", sweep::line(report));
         for violation in &report.violations {
             println!("  {violation}");
@@ -154,7 +153,7 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
         if !report.violations.is_empty() {
             println!("  again: {}", sweep::reproduction(report.seed, &sim.params));
         }
-    });
+    })?;
     println!("{}", summary.situations());
     println!("{}", summary.failpoints());
     println!("{}", summary.text());
@@ -165,7 +164,7 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     let RunParams { regions, claims, scaling, .. } = sim.params;
     let can_shrink = !(regions || claims || scaling.is_some() || is_composed);
     if let Some(failed) = failed.filter(|_| can_shrink && !is_control) {
-        minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
+        minimize_failure(&sim.params, failed, SWEEP_SHRINK_MAX);
     }
     // A negative control must fail by a violation.
     let gaps = match is_control {

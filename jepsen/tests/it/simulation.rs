@@ -107,6 +107,19 @@ fn disks_that_lie_about_syncs_are_found() {
     assert_eq!(failures, 1, "it went on after a failure:\n{text}");
 }
 
+#[test]
+fn a_seed_that_cannot_start_is_no_finding() {
+    for command in ["sim --seeds 2 --lying-disks", "mutants --only forgets-votes"] {
+        // The harness starts with so few descriptors, but has none left for a seed's pipes.
+        let script = format!("ulimit -n 7 && exec \"$0\" {command} --jobs 1");
+        let args = ["-c", &script, env!("CARGO_BIN_EXE_coracle-jepsen")];
+        let output = Command::new("sh").args(args).output().unwrap();
+        let text = text(&output);
+        assert_eq!(output.status.code(), Some(2), "{text}");
+        assert!(text.contains("seed 1 cannot start"), "{text}");
+    }
+}
+
 /// Runs one small seed with a disaster, and asserts its exit code and a part of its output.
 fn expect_of_disaster(disaster: &str, more: &[&str], code: i32, expected: &str) {
     let small = ["--seed", "1", "--shards", "2", "--clients", "1", "--trace"];
