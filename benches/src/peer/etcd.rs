@@ -72,9 +72,9 @@ impl Etcd {
         Ok(Etcd { nodes, addresses, _dir: dir })
     }
 
-    /// Returns the version.
+    /// Returns the name and the version, such as `etcd 3.5.30`.
     pub fn version() -> String {
-        find("etcd").map_or("none".to_owned(), |program| version(&program))
+        find("etcd").map_or("none".to_owned(), |program| version(&program).replace(" Version:", ""))
     }
 
     /// Opens `connections` connections, round-robin over the nodes.
