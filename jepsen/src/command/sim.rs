@@ -61,6 +61,12 @@ pub struct Sim {
 }
 
 pub(super) fn run(sim: &Sim) -> Result<bool, String> {
+    // A sweep must refuse here, or it would take its seeds' refusals for violations.
+    if let Some(mutant) = sim.params.mutant
+        && !mutant.enable()
+    {
+        return Err("release builds have no mutants: build without --release".to_owned());
+    }
     match sim.seed {
         Some(seed) if sim.shrink => shrink(seed, sim),
         Some(seed) => one_seed(seed, sim),
@@ -70,11 +76,6 @@ pub(super) fn run(sim: &Sim) -> Result<bool, String> {
 
 fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
     init_logging(sim.log.as_deref());
-    if let Some(mutant) = sim.params.mutant
-        && !mutant.enable()
-    {
-        return Err("release builds have no mutants: build without --release".to_owned());
-    }
     let detail = match (sim.messages, sim.trace) {
         (true, _) => Detail::Messages,
         (false, true) => Detail::Events,
