@@ -240,11 +240,11 @@ async fn preview_decommission(
     output.item("NodeHolds", &view, || {
         let DryRunView { leaders, voters, learners, state_bytes, .. } = &view;
         format!(
-            "n{node} would give up {} and {} ({}), and the leadership of {}",
+            "n{node} would give up {} and {} ({}), and {}",
             plural(*voters, "voter", "voters"),
             plural(*learners, "read replica", "read replicas"),
             bytes(*state_bytes),
-            plural(*leaders, "shard", "shards")
+            plural(*leaders, "leadership", "leaderships")
         )
     })
 }
