@@ -39,6 +39,14 @@ def checkout() -> None:
     PROGRAM.unlink(missing_ok=True)
 
 
+def install_bolt() -> None:
+    """Installs what `arranged` needs, so that no release is slower by oversight."""
+    try:
+        install(*arrange.PACKAGES.split())
+    except Failure as error:
+        raise Failure(f"{error}\nAdd --plain to go on without BOLT.") from error
+
+
 def arranged(profile: Path | None, load_generator: Callable[[], Path]) -> None:
     """Makes PROGRAM from PLAIN. Trains it first, unless a profile is given."""
     try:
