@@ -5075,7 +5075,12 @@ pub struct InitResponse {
 }
 /// See AdminService.NodeStatus.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeStatusRequest {}
+pub struct NodeStatusRequest {
+    /// A member to ask over the peer transport, for callers that cannot reach it; 0 means this node.
+    /// Nodes before 0.6.0 ignore this, so check the id in the response.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+}
 /// One replica on the answering node.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupStatus {

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::context::NodeContext;
 use super::member::Member;
+use super::peer_statuses::{self, Answer};
 use super::planned_stops::PlannedStops;
 use super::problems::rounds_warning;
 use crate::rpc::admin::{Operator, not_initialized};
@@ -72,6 +73,18 @@ impl Operator for NodeContext {
 
     fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {
         self.transport.partition_from(nodes)
+    }
+
+    async fn status_of(&self, node: NodeId) -> Result<v1::NodeStatusResponse, Fault> {
+        if node.0 == 0 || node.0 == self.transport.local_node().node {
+            return Ok(self.status());
+        }
+        match peer_statuses::ask(&*self.commands(), node).await {
+            Answer::Status(status) => Ok(*status),
+            Answer::Refused | Answer::Silent => {
+                Err(Fault::new(Reason::Unreachable, format!("n{} has sent no status", node.0)))
+            }
+        }
     }
 
     fn status(&self) -> v1::NodeStatusResponse {

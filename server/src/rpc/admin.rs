@@ -53,6 +53,9 @@ pub(crate) trait Operator: Send + Sync + 'static {
 
     /// Returns the node's status, from local state only.
     fn status(&self) -> v1::NodeStatusResponse;
+
+    /// Returns the status of a member, or for node 0 that of this node.
+    async fn status_of(&self, node: NodeId) -> Result<v1::NodeStatusResponse, Fault>;
 }
 
 /// The admin service of a node, with or without a cluster.
@@ -74,7 +77,7 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        administer(&request, Role::Monitor, async { Ok(self.0.status()) }).await
+        administer(&request, Role::Monitor, self.0.status_of(NodeId(request.get_ref().node))).await
     }
 
     async fn transfer_leader(
