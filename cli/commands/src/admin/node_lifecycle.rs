@@ -59,7 +59,7 @@ struct DryRunView {
 pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     match command {
-        Node::Ls { .. } => Ok(()),
+        Node::Ls { .. } | Node::Trust { .. } => Ok(()),
         Node::Log(log) => node_log::run(&client, log, output).await,
         Node::Add { address } => {
             let added = match client.admin().add_node(&address).await {
