@@ -402,7 +402,7 @@ fn lost_node_is_repaired_while_its_decommission_is_paused() {
 }
 
 #[test]
-fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
+fn replaced_node_is_repaired_at_once_and_gone_once_it_has_no_replicas() {
     let (mut records, mut observed, now) = world(1);
     records.operations.balancing_off = true;
     records.map.nodes.iter_mut().for_each(|node| node.peer_address = format!("n{}:1", node.id));
@@ -427,9 +427,14 @@ fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
     let replicas = records.map.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
     replicas.filter(|replica| replica.node == 3).for_each(|replica| replica.node = 4);
     end(&mut records, OperationState::Done, NOW_MS);
-    assert!(!schedule(&mut records, &observed, now, NOW_MS), "its volume may come back");
-    assert!(schedule(&mut records, &observed, later, NOW_MS));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
     assert_eq!(records.map.nodes[2].state(), NodeState::Gone);
+
+    // The successor has restarted during the repair.
+    records.map.nodes[2].state = NodeState::Active.into();
+    observed.note_replaced(&records.map, |_| false, now);
+    assert!(!prune_nodes::mark_replaced_gone(&mut records, &observed, now), "n3 may return");
+    assert!(prune_nodes::mark_replaced_gone(&mut records, &observed, later));
     assert!(!schedule(&mut records, &observed, later, NOW_MS), "no change");
 }
 
