@@ -151,7 +151,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",
-        (_, ErrorKind::NotInitialized) => "start all nodes, then: coracle init --nodes N",
+        (_, ErrorKind::NotInitialized) => "coracle doctor says whether to add the node or run init",
         (_, ErrorKind::Unavailable | ErrorKind::TimedOut) => {
             "coracle doctor shows the cause; raise --timeout to wait longer"
         }

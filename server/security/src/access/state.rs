@@ -391,8 +391,8 @@ impl Access {
             ),
             false => Fault::new(
                 Reason::NotInitialized,
-                "this node has no cluster yet and serves only a node's certificate: coracle init \
-                 --credentials node.pem",
+                "this node has no cluster yet and serves only a node's certificate: coracle \
+                 status --credentials node.pem names the next step",
             ),
         }
     }
