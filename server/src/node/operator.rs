@@ -64,11 +64,11 @@ impl Operator for NodeContext {
     }
 
     fn controller(&self) -> Result<Arc<Controller>, Fault> {
-        self.member().map(|member| member.controller.clone()).ok_or_else(self.not_serving())
+        self.member().map(|member| member.controller.clone()).ok_or_else(|| self.not_serving())
     }
 
     fn host(&self) -> Result<Arc<Host>, Fault> {
-        self.member().map(|member| member.host.clone()).ok_or_else(self.not_serving())
+        self.member().map(|member| member.host.clone()).ok_or_else(|| self.not_serving())
     }
 
     fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {
@@ -152,6 +152,7 @@ impl Operator for NodeContext {
             vitals: Some(self.all_vitals()),
             remaining_data: member.as_deref().map(remaining_data),
             storage_key_id: self.parts.at_rest.encryption.key_id().unwrap_or_default().to_owned(),
+            claim: self.claim(),
         }
     }
 }
@@ -174,12 +175,12 @@ impl NodeContext {
         }
     }
 
-    /// Returns the builder of the error that says why this node does not serve yet.
-    pub(super) fn not_serving(&self) -> fn() -> Fault {
+    /// Builds the error that says why this node does not serve yet.
+    pub(super) fn not_serving(&self) -> Fault {
         match self.data_dir.node_identity() {
-            Some(_) if self.data_dir.is_unverified() => unverified_copy,
-            Some(_) => still_starting,
-            None => not_initialized,
+            Some(_) if self.data_dir.is_unverified() => unverified_copy(),
+            Some(_) => still_starting(),
+            None => not_initialized(self.claim()),
         }
     }
 
