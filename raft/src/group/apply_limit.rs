@@ -13,12 +13,17 @@
 //! - The leader has committed nothing in its term, and so cannot serve yet.
 //! - The leader is transferring its leadership, and the target may need the rest of the log.
 //! - Apply waits for a split or merge, or has stalled. Slower writers would not help then.
+//!
+//! Nor can it stop other shards. Until its response, an append counts against the bytes that all
+//! groups may have in flight to this node. So only one large append waits at a time. The leader
+//! reads the responses in order, so that one holds back those behind it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::entry::entry_bytes;
@@ -36,6 +41,8 @@ const RENEWING_DELAY: Duration = Duration::from_millis(100);
 /// Longest delay. It is just above the latency at which the proposer limits its bytes in flight,
 /// and below those at which it refuses writes and an append times out.
 const DELAY_MAX: Duration = Duration::from_millis(2_600);
+/// Bytes above which an append is large. The transport keeps room for smaller ones.
+const SMALL_BYTES_MAX: usize = 64 << 10;
 /// Time without delays after a request to transfer the leadership, which is over by then.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 /// Interval at which a delayed acknowledgement checks for these other ends of its delay.
@@ -46,6 +53,8 @@ pub(super) struct ApplyLimit {
     state: AppliedState,
     status: RaftStatus,
     pace: Mutex<Pace>,
+    /// The permit of the large append that waits.
+    large: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -60,7 +69,8 @@ struct Pace {
 
 impl ApplyLimit {
     pub(super) fn new(state: AppliedState, status: RaftStatus) -> Arc<ApplyLimit> {
-        Arc::new(ApplyLimit { state, status, pace: Mutex::default() })
+        let large = Arc::new(Semaphore::new(1));
+        Arc::new(ApplyLimit { state, status, pace: Mutex::default(), large })
     }
 
     /// Ends the current delays, and begins no others for a moment.
@@ -92,11 +102,20 @@ impl ApplyLimit {
         // Bytes that were applied beyond the last `due` must not let a later burst through.
         let due = pace.due.unwrap_or(0).max(self.state.applied_bytes()) + bytes as u64;
         pace.due = Some(due);
-        Some(self.clone().wait(committed.index, due, Instant::now()))
+        let is_large = request.entries.iter().map(entry_bytes).sum::<usize>() > SMALL_BYTES_MAX;
+        // Without the permit, the next append that waits pays for this one too.
+        let permit = is_large.then(|| self.large.clone().try_acquire_owned()).transpose().ok()?;
+        let wait = self.clone().wait(committed.index, due, Instant::now());
+        Some(async move {
+            wait.await;
+            drop(permit);
+        })
     }
 
     /// Waits until the entry `committed` is applied, or until `due` bytes are.
     async fn wait(self: Arc<Self>, committed: u64, due: u64, arrived: Instant) {
+        // This runs once the entries are synced. A slow sync must not keep the limit in force.
+        let synced = Instant::now();
         let is_paid = loop {
             let applied = self.state.applied().index;
             let is_paid = self.state.applied_bytes() >= due;
@@ -115,7 +134,7 @@ impl ApplyLimit {
             // Otherwise a debt would grow, and slow the writers once this voter is needed.
             pace.due = None;
         }
-        if arrived.elapsed() >= RENEWING_DELAY {
+        if synced.elapsed() >= RENEWING_DELAY {
             pace.until = Some(Instant::now() + LIMIT_PERIOD);
         }
     }
