@@ -78,6 +78,8 @@ problems! {
         "A node has replicas whose keys differ from those of the shard's other replicas."
     DiskFull "disk_full" Critical 1
         "A node has less free disk space than its reserve."
+    WaitingForSpace "waiting_for_space" Warning 10
+        "A node's replicas lack the disk space to catch up, move, split or merge."
     DiskSlow "disk_slow" Critical 5
         "A node's disk takes too long to sync the log."
     CpuStarved "cpu_starved" Warning 5

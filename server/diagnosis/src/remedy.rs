@@ -65,6 +65,10 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             "check the disk that holds the shards of n{node}, and its log; restart n{node} if the \
              disk works"
         ),
+        Problem::WaitingForSpace => format!(
+            "free or add disk space on n{node}, or add a node. A replica that cannot catch up is \
+             rebuilt if that makes the room and its shard has a quorum. See coracle operation ls"
+        ),
         Problem::CpuStarved => format!(
             "give n{node} more processor time: raise its CPU limit, stop other programs on its \
              machine, or add a node"

@@ -20,7 +20,7 @@ use super::context::NodeContext;
 use super::member::Member;
 use super::peer_statuses::{self, Answer};
 use super::planned_stops::PlannedStops;
-use super::problems::rounds_warning;
+use super::problems::{rounds_warning, space_warning};
 use crate::rpc::admin::{Operator, not_initialized};
 
 /// Time for a restarted meta group to elect a leader and spread its map.
@@ -146,6 +146,8 @@ impl Operator for NodeContext {
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
                 let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
+                let waits = member.as_ref().map(|it| it.host.space_waits()).unwrap_or_default();
+                let own = own.chain(space_warning(&waits));
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
