@@ -13,6 +13,7 @@ use super::view::View;
 /// One example of each command that findings contain, so that the CLI can test that they parse.
 pub const COMMAND_EXAMPLES: &[&str] = &[
     "coracle init",
+    "coracle node add n1:7500 --endpoints n2:7400",
     "coracle node decommission n3 --wait",
     "coracle node gone n3",
     "coracle node undrain n3",

@@ -364,18 +364,20 @@ impl ObservedState {
         now: Instant,
     ) {
         let is_replaced = |old: &&v1::Node| {
-            let succeeds = |new: &v1::Node| {
-                new.id > old.id
-                    && new.join_nonce != 0
-                    && new.peer_address == old.peer_address
-                    && self.is_available(new.id)
-                    && is_new(new.id)
-            };
+            let succeeds = |new: &v1::Node| self.succeeds(new, old) && is_new(new.id);
             self.unreachable.contains_key(&old.id)
                 && !self.may_have_contact(old.id, now)
                 && map.nodes.iter().any(succeeds)
         };
         self.replaced = map.nodes.iter().filter(is_replaced).map(|node| node.id).collect();
+    }
+
+    /// Returns whether `new` has joined after `old`, and runs at its peer address.
+    pub(crate) fn succeeds(&self, new: &v1::Node, old: &v1::Node) -> bool {
+        new.id > old.id
+            && new.join_nonce != 0
+            && new.peer_address == old.peer_address
+            && self.is_available(new.id)
     }
 
     /// Finds the unreachable nodes in regions that the layout has dropped. They count as lost at
