@@ -1,6 +1,6 @@
 {{- include "coracle.checkValues" . -}}
 {{- include "coracle.checkCluster" . -}}
-{{- $pod := include "coracle.pod" . | fromYaml -}}
+{{- $pod := include "coracle.nodePod" . | fromYaml -}}
 {{- $_ := set $pod.metadata.annotations "checksum/pod" (include "coracle.podChecksum" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
