@@ -384,7 +384,7 @@ verify_scripts() {
     --python-executable "$poll_python" --follow-imports silent docs/poll
   client/go/check lint
   shellcheck x .ci/run client/develop client/go/check cli/console/check \
-    deploy/tool storage/build-rocksdb .cargo/unoptimized-tests
+    deploy/tool deploy/package/kubernetes.sh storage/build-rocksdb .cargo/unoptimized-tests
   check_console lint
 }
 

@@ -5,10 +5,10 @@ parts, which always run in this order (default: build pack check):
   arrange  rearrange the compiled program by a profile, with BOLT; `build` includes this
   pack     make the packages and SHA256SUMS
   check    install, run, upgrade and remove each package on test machines; needs root,
-           except for the chart, the wheel and the npm package
+           except for the wheel and the npm package. Without the image, the chart is only rendered
   source   check `cargo install --git`, and the client as a git dependency
-  scaling  check only the chart's autoscaling, with 3, 6, 3 and 6 pods under load; with
-           --program it builds nothing
+  cluster  check only the checkout's chart, on a Kubernetes; needs root, and takes any build
+           as --program
   alpine   build, pack and check the wheel and the npm package for musl; needs Docker or Podman
   merge    join the directories of --from into one release, and check what is joined
   proxy    check the Go module with its own requirements, from Go's module proxy
@@ -31,7 +31,6 @@ import build
 import check
 import check_clients
 import check_publish
-import check_scaling
 import check_source
 import go_module
 import merge
@@ -44,7 +43,7 @@ import target
 from host import CACHE, CHECKOUT, MACHINE, Failure, empty_directory, expect, install, run, say
 
 PARTS = (
-    *("build", "arrange", "pack", "check", "source", "scaling"),
+    *("build", "arrange", "pack", "check", "source", "cluster"),
     *("alpine", "merge", "proxy", "draft", "download", "publish"),
 )
 # These formats are the same for all architectures, so only one of them makes them.
@@ -257,12 +256,10 @@ def _run(options: argparse.Namespace) -> None:
     if "source" in options.parts:
         checks["source: cargo install --git"] = check_source.program
         checks["source: the client as a git dependency"] = check_source.client
-    if "scaling" in options.parts:
+    if "cluster" in options.parts:
         program = options.program or build.PROGRAM
         expect(program.is_file(), f"{program} is missing: pass --program, or add the part `build`")
-        chart = CHECKOUT / "deploy/chart"
-        checks["scaling: autoscaler and guard"] = partial(check_scaling.guard, chart)
-        checks["scaling: 3, 6, 3 and 6 pods"] = partial(check_scaling.under_load, chart, program)
+        checks |= check.on_kubernetes(partial(check.unreleased, program))
     if "alpine" in options.parts:
         alpine.make(_program(options), options.dist)
     if "merge" in options.parts:
