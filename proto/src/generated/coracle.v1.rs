@@ -817,6 +817,13 @@ pub struct PinVersionRequest {
     /// current time.
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
+    /// With until_ms 0: the process that serves the scans. The request then replaces its last one for
+    /// this keyspace. Releases before 0.6.0 neither set nor read this and the next field.
+    #[prost(uint64, tag = "5")]
+    pub holder: u64,
+    /// How long the holder's scans need the version, instead of five minutes; 0 if they have ended.
+    #[prost(uint64, tag = "6")]
+    pub keep_ms: u64,
 }
 /// See PinVersionRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

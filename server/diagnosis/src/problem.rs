@@ -174,6 +174,8 @@ problems! {
         "A queue has a task that has been due for 15 minutes or more."
     DeadTasks "dead_tasks" Warning 10
         "A queue has tasks that used up their attempts."
+    QuotaExceeded "quota_exceeded" Warning 5
+        "A keyspace is above its quota, and takes no new data."
 }
 
 impl Problem {
@@ -183,9 +185,10 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, which says nothing against a restart.
+    /// Returns whether an application has work waiting or data to delete, which says nothing
+    /// against a restart.
     pub fn is_backlog(self) -> bool {
-        matches!(self, Problem::QueueLate | Problem::SubscriptionStalled)
+        matches!(self, Problem::QueueLate | Problem::SubscriptionStalled | Problem::QuotaExceeded)
     }
 
     /// Returns the problem with this name; `None` if this version does not know it.
