@@ -355,7 +355,8 @@ impl Access {
     ) -> Result<Credential, Fault> {
         let (prepared, protection) = (&current.prepared, self.parts.protection);
         if protection.requires_tls() && !channel.is_encrypted() {
-            let message = "this node wants TLS: give the client credentials, made by coracle cert client NAME";
+            let message = "this node wants TLS: give the client credentials, made by coracle \
+                           cert client NAME";
             return Err(Fault::new(Reason::Unauthenticated, message));
         }
         // In a cluster without tokens that needs no credentials, the header is meant for a proxy.
