@@ -463,7 +463,7 @@ impl<'a> RetryLoop<'a> {
             self.write = None;
         }
         if self.is_write && self.write.is_none() {
-            self.write = Some(self.driver.watcher.session.open(route.shard));
+            self.write = Some(self.driver.open_write(route.shard));
         }
         let id = self.write.as_ref().map(|write| {
             let id = write.id();

@@ -154,6 +154,8 @@ impl<R: Resumable> ResumingCall<R> {
                 return Err(StreamError::Closed);
             }
             driver.watcher.idleness.record_call(Instant::now());
+            let checked = driver.watcher.check_seeds(deadline).await;
+            checked.map_err(|fault| StreamError::Fault(Box::new(fault), attempts))?;
             attempts += 1;
             refusals.begin_attempt(self.generation());
             let time_limit = time_limit(driver.watcher.attempt_timeout(), self.timeout, attempts);
