@@ -96,9 +96,12 @@ pub(crate) struct ScanHolds {
     named: Mutex<BTreeMap<ShardId, Named>>,
     /// Notified when a shard needs an older version than before.
     pub(crate) needs_older: Notify,
-    /// The version to which a shard last raised a keyspace's hold to make room, and why.
-    yielded: Mutex<BTreeMap<(ShardId, u32), (u64, &'static str)>>,
+    /// How each shard last raised a keyspace's hold to make room.
+    yielded: Mutex<BTreeMap<(ShardId, u32), Yielded>>,
 }
+
+/// The version to which a hold was raised, and why.
+type Yielded = (u64, &'static str);
 
 /// What the leader of a shard has been told.
 #[derive(Default)]
