@@ -33,7 +33,7 @@ jobs:
           # The checks upgrade from the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
-      - run: ./x package build pack check source --tag="$TAG"
+      - run: ./x package build pack check source --container --tag="$TAG"
       - uses: actions/upload-artifact@v4
         with:
           name: glibc-${{ matrix.runner }}

@@ -33,6 +33,7 @@ import check_clients
 import check_publish
 import check_source
 import go_module
+import machine
 import merge
 import modules
 import pack
@@ -99,6 +100,11 @@ def _parse() -> argparse.Namespace:
         default=[],
         help="the packages of earlier runs, for `merge`; checks start the program of their tarball",
     )
+    add(
+        "--container",
+        action="store_true",
+        help="in a container without systemd: rearrange its cgroups for the checks on Kubernetes",
+    )
     add("--tag", help="fail unless this is the version's tag, and `merge` gets every platform")
     add("--repository", metavar="URL", help="for `merge`: the npm package's source repository")
     add(
@@ -131,6 +137,7 @@ def _build(options: argparse.Namespace) -> None:
     starts_node = "check" in options.parts and not options.endpoint and target.system() == "glibc"
     has_program = (options.servers or starts_node) and not options.program
     if has_program:
+        say("a first build of all formats takes up to three hours of processor time")
         if MACHINE == "x86_64" and not options.plain and arrange.obstacle():
             build.install_bolt()
         build.checkout()
@@ -243,6 +250,8 @@ def _run(options: argparse.Namespace) -> None:
         os.geteuid() == 0 or not needs_root,
         "`check` creates namespaces: run it as root, or run only `./x package build pack`",
     )
+    if options.container:
+        machine.vacate_container()
     if "build" in options.parts:
         _build(options)
     elif "arrange" in options.parts:

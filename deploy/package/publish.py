@@ -26,7 +26,8 @@ def draft(release: Release) -> None:
     require(gh="gh")
     options = ["--draft", "--verify-tag", f"--title={release.tag}"]
     files = [*release.listed(), release.sums]
-    say(f"drafted {run('gh', 'release', 'create', release.tag, *options, *files, cwd=CHECKOUT)}")
+    page = run("gh", "release", "create", release.tag, *options, *files, cwd=CHECKOUT)
+    say(f"drafted {release.tag}: {page.strip()}")
 
 
 def download(release: Release) -> None:
