@@ -2,8 +2,8 @@
 //! unrelated clusters, which would divide an application's writes among them.
 //!
 //! Only primaries count, because an empty node, a standby and a retired cluster give no map. A
-//! cluster that another one continues does not count either. Once a seed has given a map, the others
-//! get only a short time, so a cluster whose seeds are all down or slow goes unnoticed.
+//! cluster that another one continues does not count either. Once a seed has given a map, the
+//! others get only a short time, so a cluster whose seeds are all down or slow goes unnoticed.
 
 use std::time::Duration;
 
