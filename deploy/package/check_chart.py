@@ -74,7 +74,7 @@ def _restart(kube: Kubernetes) -> None:
 
         def waits() -> None:
             events = kube.run("kubectl", "events", "--for=statefulset/coracle")
-            is_denied = "coracle-2 keeps running until coracle-0 is ready" in events
+            is_denied = "the rollout waits" in events
             is_over = is_denied or "coracle-2" in kube.replaced_since(before)
             expect(is_over, f"the rollout should be refused:\n{events}")
 
@@ -105,7 +105,9 @@ def _correct(kube: Kubernetes) -> None:
 def _lose_volume(kube: Kubernetes) -> None:
     """Starts an empty pod on a machine whose firewall lacks the peers' port at first."""
     machine = kube.pods()["coracle-2"]["spec"]["nodeName"]
-    rules = [("FORWARD", side, machine, "-ptcp", "--dport=7500", "-jDROP") for side in ("-i", "-o")]
+    rules = [
+        f"FORWARD {side} {machine} -p tcp --dport 7500 -j DROP".split() for side in ("-i", "-o")
+    ]
     for rule in rules:
         kube.run("iptables", "--table=mangle", "--append", *rule)
     kube.run("kubectl", "delete", "pvc/data-coracle-2", "pod/coracle-2")

@@ -5,6 +5,7 @@ Its volumes are directories that every machine can mount.
 
 import json
 import os
+import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -70,14 +71,16 @@ class Kubernetes:
     """Runs commands on the hub, which finds only this Kubernetes, whatever the user has set up."""
 
     def __init__(self, scratch: Path, chart: Path, env: list[str], hub: int) -> None:
-        self.scratch, self.chart, self._env = scratch, chart, env
+        self.scratch, self.chart = scratch, chart
         self.namespaces = Path(f"/proc/{hub}/ns")
+        names = {"net": "net", "mount": "mnt", "pid": "pid_for_children"}
+        flags = [f"--{flag}={self.namespaces / name}" for flag, name in names.items()]
+        enter = shlex.join(["nsenter", *flags, "env", f"--chdir={scratch}", "-i", *env])
+        write(scratch / "hub", f'#!/bin/sh\nexec {enter} "$@"\n', 0o755)
 
     def command(self, *words: Word) -> list[Word]:
         """Returns a command line that runs on the hub."""
-        names = {"net": "net", "mount": "mnt", "pid": "pid_for_children"}
-        enter = [f"--{flag}={self.namespaces / name}" for flag, name in names.items()]
-        return ["nsenter", *enter, "env", f"--chdir={self.scratch}", "-i", *self._env, *words]
+        return [self.scratch / "hub", *words]
 
     def run(self, *words: Word) -> str:
         """Runs a command on the hub."""
@@ -288,7 +291,9 @@ def _furnished(kube: Kubernetes) -> Iterator[Kubernetes]:
             details.append(kube.run("kubectl", "get", "pods", "--output=wide"))
             details += kube.run("kubectl", "events", "--types=Warning").splitlines()[-10:]
             every = "--selector=app.kubernetes.io/instance"
-            details.append(kube.run("kubectl", "logs", every, "--prefix", "--ignore-errors"))
+            details.append(
+                kube.run("kubectl", "logs", every, "--prefix", "--tail=6", "--ignore-errors")
+            )
         raise Failure("\n".join(details)) from error
 
 

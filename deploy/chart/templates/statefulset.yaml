@@ -8,6 +8,9 @@ metadata:
   {{- include "coracle.metadata" (list . (include "coracle.name" .)) | nindent 2 }}
   annotations:
     checksum/persistence: {{ include "coracle.persistenceChecksum" . | quote }}
+    {{- if include "coracle.guardsRollouts" . }}
+    coracle/rollout-guard: "true"
+    {{- end }}
 spec:
   replicas: {{ include "coracle.replicas" . }}
   {{- if eq (.Values.persistence.whenScaled | default "") "Delete" }}
