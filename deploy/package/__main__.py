@@ -152,7 +152,8 @@ def _build(options: argparse.Namespace) -> None:
 
 def _arrange(options: argparse.Namespace, bench: Callable[[], Path]) -> None:
     expect(build.PLAIN.is_file(), f"{build.PLAIN} is missing: run `./x package build`")
-    if reason := "--plain was given" if options.plain else arrange.obstacle():
+    obstacle = arrange.obstacle(trains=not options.profile)
+    if reason := "--plain was given" if options.plain else obstacle:
         build.unarranged(reason)
     else:
         build.arranged(options.profile, lambda: options.bench or bench())

@@ -6,9 +6,11 @@ their counts are the profile.
 
 import os
 import re
+import resource
 import shlex
 import struct
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import payload
@@ -27,10 +29,15 @@ LOADS = (
     "--load=gets,puts --callers=2",
     "--load=gets,puts --callers=64 --unary",
     "--load=gets,puts,short-scans,transfers,votes --callers=128",
-    "--load=pushes,tasks,import --records=100000",
+    "--load=pushes,import --records=100000",
 )
+# Instrumenting the program takes 17 GiB.
+TRAINING_GIB = 20
 # Limits each line of LOADS, and each wait for its profiles.
 TIMEOUT = 900
+# Limits the processor time for writing a profile, which takes about 3 s. A node that is killed
+# inside a lock of the counters leaves its writer spinning, after a valid part of the profile.
+WRITER_SECONDS = 20
 
 # The benchmark kills its nodes. With a sleep time, a child process writes the profile after that.
 INSTRUMENT = (
@@ -53,12 +60,14 @@ PT_NOTE, PT_GNU_STACK, READ_WRITE = 4, 0x6474E551, 6
 PROGRAM_HEADER = struct.Struct("<2I6Q")
 
 
-def obstacle() -> str | None:
-    """Says why this machine cannot arrange a program."""
+def obstacle(*, trains: bool = False) -> str | None:
+    """Says why this machine cannot arrange a program, or cannot train it first."""
     if MACHINE != "x86_64":
         return f"BOLT is used only on x86_64, not on {MACHINE}"
     if not (BOLT.exists() and (LLVM / "lib/libbolt_rt_instr.a").exists()):
         return f"BOLT is missing; run `apt-get install {PACKAGES}` and `./x package arrange`"
+    if trains and os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < TRAINING_GIB << 30:
+        return f"training needs {TRAINING_GIB} GiB of memory; pass a larger machine's --profile"
     return None
 
 
@@ -73,7 +82,10 @@ def train(plain: Path, bench: Path, profile: Path) -> None:
             say(f"training it: {load}")
             options = ["--rounds=1", "--warmup=0", "--seconds=3", f"--dir={scratch}"]
             run(bench, "versus", script, *load.split(), *options, timeout=TIMEOUT)
-            retry(lambda: expect(not _is_running(counting), f"{counting} still runs"), TIMEOUT)
+            for writer in _processes_of(counting):
+                with suppress(ProcessLookupError):
+                    resource.prlimit(writer, resource.RLIMIT_CPU, (WRITER_SECONDS, WRITER_SECONDS))
+            retry(lambda: expect(not _processes_of(counting), f"{counting} still runs"), TIMEOUT)
         parts = [file for file in scratch.glob("run-*/profile") if file.stat().st_size]
         expect(parts, "the training left no profile")
         run(LLVM / "bin/merge-fdata", *parts, "-o", scratch / "merged")
@@ -98,15 +110,14 @@ def rearrange(plain: Path, profile: Path, arranged: Path) -> None:
     say(f"arranged {used[1]} functions; a panic unwinds with the same backtrace")
 
 
-def _is_running(program: Path) -> bool:
+def _processes_of(program: Path) -> list[int]:
+    found = []
     for process in Path("/proc").glob("[0-9]*"):
-        try:
+        # It may have ended, or belong to another user.
+        with suppress(OSError):
             if (process / "exe").samefile(program):
-                return True
-        except OSError:
-            # It has ended, or belongs to another user.
-            continue
-    return False
+                found.append(int(process.name))
+    return found
 
 
 def _forbid_code_on_stack(program: Path) -> None:
