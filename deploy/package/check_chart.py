@@ -137,13 +137,13 @@ def _enlarge(kube: Kubernetes) -> None:
 
 def _repair(kube: Kubernetes) -> None:
     """Gives more memory to a pod that is down, and then to the others."""
-    values = (*LARGER, "resources.limits.memory=5Gi")
+    values = (*LARGER, "resources.limits.memory=2Gi")
     with _drained(kube, "coracle-0"):
         kube.refusal("updateStrategy.type=OnDelete", *values)
         _upgrade_in_place(kube, 3, *values, "updateStrategy.type=OnDelete")
         kube.run("kubectl", "delete", "pod", "coracle-0")
     poll(lambda: expect(len(kube.ready()) == 3, "coracle-0 should return"))
-    expect('"5Gi"' in json.dumps(kube.pods()["coracle-0"]), "the deleted pod has the old values")
+    expect('"2Gi"' in json.dumps(kube.pods()["coracle-0"]), "the deleted pod has the old values")
     before = kube.uids()
     kube.upgrade(*values)
     kube.wait_for_rollout()

@@ -46,11 +46,11 @@ TOOLS = ("helm", "kubectl", "kubelet", "kube-apiserver", "etcd", "coredns")
 # These are only unpacked, because installing containerd would start it.
 RUNTIME_PACKAGES = ["containerd", "runc", "containernetworking-plugins"]
 
-# Lets the pods use the loaded image, share two cores, and stop soon.
+# Lets the pods use the loaded image, share a small machine, and stop soon.
 SMALL = (
     "image.repository=coracle",
     "image.pullPolicy=Never",
-    "resources.requests.cpu=250m",
+    "resources.requests.cpu=250m,resources.limits.memory=1Gi",
     "restore.resources.requests.cpu=250m",
     "stopDelaySeconds=1",
 )
