@@ -516,7 +516,7 @@ mod tests {
     async fn endpoints_of_two_clusters_are_refused() {
         let start = |id: &str| FakeCluster::shape().cluster_id(id).start();
         let net = Arc::new(TwoClusters(start("one"), start("two")));
-        let client = net.0.client_builder().net(net.clone()).connect().await.unwrap();
+        let client = net.0.client_builder().net(net.clone()).any_role().connect().await.unwrap();
         let target = |endpoints: &str| {
             let global = Global { endpoints: vec![endpoints.to_owned()], ..Global::default() };
             resolve(&global, &EnvVars::default()).unwrap()
