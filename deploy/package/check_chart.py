@@ -12,8 +12,8 @@ from kubernetes import STORAGE_CLASS, Kubernetes, Subject, poll
 EXAMPLES = CHECKOUT / "cli/tests/it/chart"
 
 PLAIN = ("insecure=true", f"persistence.storageClass={STORAGE_CLASS}")
-USUAL = (*PLAIN, "rolloutGuard=true", "monitoring.enabled=true")
-LARGER = (*USUAL, "persistence.size=1Ti")
+GUARDED = (*PLAIN, "rolloutGuard=true", "monitoring.enabled=true")
+USUAL = (*GUARDED, "persistence.size=1Ti")
 
 CLIENT = ("coracle", "--endpoints=coracle.db.svc:7400")
 
@@ -24,7 +24,7 @@ def life_cycle(subject: Subject) -> None:
         for kind in ("PodMonitor", "PrometheusRule"):
             kube.define("monitoring.coreos.com", "v1", kind)
         _validate_examples(kube)
-        steps = (_install, _restart, _correct, _lose_volume, _enlarge, _repair)
+        steps = (_install, _enlarge, _restart, _correct, _lose_volume, _repair)
         for step in steps:
             say(f"  {step.__name__.strip('_').replace('_', ' ')}")
             step(kube)
@@ -59,8 +59,21 @@ def _install(kube: Kubernetes) -> None:
     metrics = kube.curl(_url(kube, "coracle-1", "metrics"))
     expect("coracle_build_info" in metrics, f"these are not the metrics:\n{metrics}")
     # A policy must also work the second time, as after a new install.
-    for values in (USUAL, PLAIN, USUAL):
+    for values in (GUARDED, PLAIN, GUARDED):
         _upgrade_in_place(kube, 3, *values)
+
+
+def _enlarge(kube: Kubernetes) -> None:
+    before = kube.uids()
+    kube.follow(kube.refusal(f"size (100Gi) and class ({STORAGE_CLASS})", *USUAL), "kubectl")
+    kube.refusal("has 3 pods", *USUAL, "replicas=2")
+    _upgrade_in_place(kube, 3, *USUAL)
+    templates = kube.get("statefulset", "coracle")["spec"]["volumeClaimTemplates"]
+    claims = kube.get("pvc")["items"] + templates
+    sizes = [claim["spec"]["resources"]["requests"]["storage"] for claim in claims]
+    expect(sizes == ["1Ti"] * 4, f"the claims and their template have {sizes}")
+    kube.wait_for_rollout()
+    _expect_replaced(kube, before)
 
 
 def _restart(kube: Kubernetes) -> None:
@@ -122,22 +135,9 @@ def _lose_volume(kube: Kubernetes) -> None:
     kube.coracle("coracle-2", "doctor", "--wait", "4m")
 
 
-def _enlarge(kube: Kubernetes) -> None:
-    before = kube.uids()
-    kube.follow(kube.refusal(f"size (100Gi) and class ({STORAGE_CLASS})", *LARGER), "kubectl")
-    kube.refusal("has 3 pods", *LARGER, "replicas=2")
-    _upgrade_in_place(kube, 3, *LARGER)
-    templates = kube.get("statefulset", "coracle")["spec"]["volumeClaimTemplates"]
-    claims = kube.get("pvc")["items"] + templates
-    sizes = [claim["spec"]["resources"]["requests"]["storage"] for claim in claims]
-    expect(sizes == ["1Ti"] * 4, f"the claims and their template have {sizes}")
-    kube.wait_for_rollout()
-    _expect_replaced(kube, before)
-
-
 def _repair(kube: Kubernetes) -> None:
     """Gives more memory to a pod that is down, and then to the others."""
-    values = (*LARGER, "resources.limits.memory=2Gi")
+    values = (*USUAL, "resources.limits.memory=2Gi")
     with _drained(kube, "coracle-0"):
         kube.refusal("updateStrategy.type=OnDelete", *values)
         _upgrade_in_place(kube, 3, *values, "updateStrategy.type=OnDelete")
