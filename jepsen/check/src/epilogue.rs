@@ -39,6 +39,8 @@ const EXCUSED: &[&str] = &[
     "key_beside_data",
     // Plain and encrypted nodes and backups are mixed on purpose.
     "not_encrypted",
+    // The nodes log only warnings, or nothing, which hides their audit events.
+    "audit_lost",
     // It reports for five minutes what the scenario has done to the leaders.
     "leader_flapping",
     // The workloads fail some work on purpose, and their clients have stopped.
