@@ -371,9 +371,11 @@ fn role_for(only_reads: bool) -> Role {
 pub(crate) fn not_initialized(claim: Option<v1::Claim>) -> Fault {
     let message = match claim {
         Some(claim) => ClaimAdvice::of(&claim).to_string(),
-        None => "this node has no cluster yet: run `coracle init` on one of the nodes, or start it \
+        None => {
+            "this node has no cluster yet: run `coracle init` on one of the nodes, or start it \
                  with the seeds of a cluster"
-            .to_owned(),
+                .to_owned()
+        }
     };
     Fault::new(Reason::NotInitialized, message).with_outcome(Outcome::NotApplied)
 }

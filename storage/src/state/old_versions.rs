@@ -126,7 +126,6 @@ mod tests {
 
     use coracle_storage_env::fs::faulty::FaultyFs;
 
-    use super::*;
     use crate::state::{MapEngines, OpenState, ReplicaState};
 
     #[test]
