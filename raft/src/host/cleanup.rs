@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::Host;
 use crate::group::Group;
 use crate::job::{background, blocking};
+use crate::space_wait::Work;
 use crate::state_machine::{Compacted, clean_family};
 
 /// Interval between checks for a replica that needs cleanup.
@@ -128,14 +129,13 @@ impl Host {
 impl Pending {
     /// Logs the outcome of an attempt, and schedules the next.
     fn record(&mut self, group: &Group, outcome: io::Result<bool>) {
-        let (shard, has_waited) = (group.shard(), std::mem::take(&mut self.waits_for_space));
+        let shard = group.shard();
+        self.waits_for_space = false;
         match outcome {
             Ok(all) => tracing::info!(%shard, all, "dropped out-of-range keys"),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 (self.retry_at, self.waits_for_space) = (Some(Instant::now() + SPACE_POLL), true);
-                if !has_waited {
-                    tracing::warn!(%shard, %error, "cleanup of out-of-range keys postponed");
-                }
+                group.space().note(Work::Cleanup, error);
             }
             // The replica has another key now, under which it starts again.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
