@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, NewKeyspace};
-use coracle_client::{Client, EntityRule, NodeId, Operation, ShardId};
+use coracle_client::{Client, Consistency, EntityRule, NodeId, Operation, ShardId};
 use coracle_jepsen::cluster::net::Down;
 use coracle_jepsen::cluster::{DEFAULT_RAFT_MS, Settings, SimCluster, seeded_runtime};
 use coracle_jepsen::invariant::Monitor;
@@ -477,6 +477,18 @@ fn cold_keys_delay_neither_each_other_nor_the_warm_keys_of_their_message() {
         assert!(took.iter().skip(1).step_by(2).all(|warm| *warm < alone + POLL), "{took:?}");
         let slowest = took.into_iter().max().expect("some gets");
         assert!((COLD_READ..2 * COLD_READ).contains(&slowest), "{slowest:?}");
+    });
+}
+
+#[test]
+fn leader_serves_a_bounded_get_that_waits_longer_than_its_bound() {
+    run(async |it| {
+        it.slow_down(Slowness::Reads, &[0, 1, 2]);
+        for n in 0..20 {
+            let bounded = Consistency::Bounded(Duration::from_millis(5));
+            let get = it.client.get(format!("cold/{n}")).consistency(bounded);
+            get.await.expect("a linearizable get meets any bound");
+        }
     });
 }
 

@@ -183,7 +183,13 @@ async fn look_up_relaxed(
         ReadConsistency::Bounded { bound } => {
             let local = query.clone();
             let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
-            let (found, staleness) = group.read_bounded(bound, deadline, read_fn).await?;
+            let (found, staleness) = match group.read_bounded(bound, deadline, read_fn).await {
+                // The read has waited longer than its bound, as for a slow disk. So would a retry.
+                Err(GroupError::TooStale) if group.status().state == RaftRole::Leader => {
+                    return linearizable(group, query, 0, deadline).await;
+                }
+                read => read?,
+            };
             let mut found = found?;
             found.staleness = Some(staleness);
             match query.try_expire(&mut found, 0, now_ms) {
