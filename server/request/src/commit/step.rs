@@ -35,6 +35,10 @@ use crate::shard_request::{ShardOp, ShardRequest, at_entity};
 /// Period at whose end records are deleted, so that many share one log entry. Nobody waits for
 /// that. A shard would have to commit 500,000 batches a second to reach its limit of records.
 const FORGET_PERIOD_MS: u64 = 20;
+/// That period on a shard with few records, where a short one would give each its own entry.
+const QUIET_FORGET_PERIOD_MS: u64 = 240;
+/// Records that may wait for the long period. Apply is slower with more than 256 locks and records.
+const QUIET_RECORDS_MAX: usize = 32;
 
 /// Longest wait for a forwarded step: more than `pace` gives the largest among distant nodes.
 const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -155,9 +159,11 @@ impl Router {
             return Err(Fault::new(Reason::KeyLocked, "the round is still running"));
         }
         if step.action == Action::Forget {
+            let is_quiet = group.locks().records().len() <= QUIET_RECORDS_MAX;
+            let period_ms = if is_quiet { QUIET_FORGET_PERIOD_MS } else { FORGET_PERIOD_MS };
             let started = self.transactions.started;
-            let periods = started.elapsed().as_millis() as u64 / FORGET_PERIOD_MS + 1;
-            sleep_until(started + Duration::from_millis(periods * FORGET_PERIOD_MS)).await;
+            let periods = started.elapsed().as_millis() as u64 / period_ms + 1;
+            sleep_until(started + Duration::from_millis(periods * period_ms)).await;
         }
         let failpoint = match step.action {
             Action::Prepare { .. } => Some(Failpoint::PrepareApplied),
