@@ -26,7 +26,6 @@ mod cluster_header;
 mod connection;
 mod adaptive_limit;
 mod node_limiter;
-mod page_nodes;
 mod pipeline;
 mod idleness;
 mod map_watcher;

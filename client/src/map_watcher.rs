@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use rand::rngs::{StdRng, SysRng};
-use rand::{RngExt, SeedableRng, TryRng};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -31,10 +31,8 @@ use crate::route::{RouteTable, Routes};
 use crate::session::Session;
 
 mod install;
-mod seeds;
 
 use install::with_epoch;
-use seeds::SeedCheck;
 
 /// Initial and maximum backoff after no node returned a map. The maximum bounds how long a client
 /// takes to notice that its cluster is up.
@@ -75,15 +73,12 @@ pub(crate) struct MapWatcher {
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
-    seed_check: SeedCheck,
     /// The cluster of an earlier client. It matters only until the first map.
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
     pub(crate) distance: Distance,
     pub(crate) idleness: Arc<Idleness>,
     random: Mutex<StdRng>,
-    /// Whether ids come from `random` too, as a simulation needs.
-    pub(crate) is_seeded: bool,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
     refresh_lock: tokio::sync::Mutex<()>,
     /// Serializes keyspace lookups, so that concurrent callers share one.
@@ -120,13 +115,11 @@ impl MapWatcher {
             session,
             era: RwLock::default(),
             seeds,
-            seed_check: SeedCheck::default(),
             earlier: None,
             attempt_timeout,
             distance: Distance::default(),
             idleness: Arc::new(Idleness::new()),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
-            is_seeded: false,
             refresh_lock: tokio::sync::Mutex::new(()),
             lookup_lock: tokio::sync::Mutex::new(()),
             lookup_misses: AtomicU64::new(0),
@@ -161,17 +154,9 @@ impl MapWatcher {
         self.random.lock().random::<f64>()
     }
 
-    /// Returns 64 random bits for an id. They come from the system, because processes that resume
-    /// from one memory snapshot share the state of every generator.
+    /// Returns 64 random bits.
     pub(crate) fn random_bits(&self) -> u64 {
-        let from_system = (!self.is_seeded).then(|| SysRng.try_next_u64().ok()).flatten();
-        from_system.unwrap_or_else(|| self.random.lock().random::<u64>())
-    }
-
-    /// Gives later writes new client ids, at any sign that another process may have the same ones:
-    /// a refused request id, a lost map watch, or a jump of the clock. Open writes keep their ids.
-    pub(crate) fn renew_client_ids(&self) {
-        self.session.renew_ids(self.random_bits().max(1));
+        self.random.lock().random::<u64>()
     }
 
     /// Returns all addresses to try, starting at a random one. Those of other regions come later,
@@ -272,13 +257,11 @@ impl MapWatcher {
         loop {
             let generation = dialer.generation();
             self.pool.replace_outdated();
-            // Asking all seeds at once spares the first map the wait for a silent one.
-            let checking = self.check_seeds(Instant::now() + self.attempt_timeout() * 2);
             tokio::select! {
                 biased;
                 () = dialer.renewed(generation) => {}
                 () = self.switch_to_successor(&mut left) => {}
-                _ = join(checking, self.watch_in_turn(generation)) => {}
+                () = self.watch_in_turn(generation) => {}
             }
         }
     }
@@ -353,7 +336,6 @@ impl MapWatcher {
                     Ok(()) => {
                         // The map may have changed, so recompute the candidates.
                         ended = Some(address);
-                        self.renew_client_ids();
                         break;
                     }
                     Err(status) => rejection = rejection_of(&status, &address).or(rejection),
@@ -363,7 +345,6 @@ impl MapWatcher {
                 backoff = BACKOFF_FIRST;
                 continue;
             }
-            let rejection = self.seed_check.conflict().or(rejection);
             self.rejection.send_replace(rejection.map(|fault| Rejection { generation, fault }));
             sleep(backoff.mul_f64(0.5 + self.random() / 2.0)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -441,8 +422,7 @@ impl MapWatcher {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
                     is_initialized = !map.cluster_id.is_empty();
-                    let until = Instant::now() + self.attempt_timeout() * 2;
-                    if let Err(status) = self.check_and_install(map, until).await {
+                    if let Err(status) = self.install(map) {
                         return status;
                     }
                     *got_map = true;
@@ -461,10 +441,7 @@ impl MapWatcher {
             sleep(EMPTY_NODE_WAIT).await;
             for address in self.candidates().iter().filter(|address| *address != empty) {
                 let map = self.foreign_map(address).await;
-                let until = Instant::now() + self.attempt_timeout() * 2;
-                if let Some(map) = map.filter(|map| !map.cluster_id.is_empty())
-                    && self.check_and_install(map, until).await.is_ok()
-                {
+                if map.is_some_and(|map| !map.cluster_id.is_empty() && self.install(map).is_ok()) {
                     return;
                 }
             }
@@ -497,7 +474,6 @@ impl MapWatcher {
         let mut backoff = BACKOFF_FIRST;
         while Instant::now() < until {
             self.idleness.record_call(Instant::now());
-            self.check_seeds(until).await?;
             let mut rejection = None;
             for address in self.candidates() {
                 match self.fetch(&address, until).await {

@@ -3,18 +3,16 @@
 The HPA controller and the API server's proxy to the metric are the real ones.
 """
 
-import ctypes
 import json
 import ssl
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from host import Failure, expect
-from kubernetes import NAMESPACE, Kubernetes, Object, poll
+from api_server import NAMESPACE, TIMEOUT, ApiServer, Object
+from host import Failure, retry
 
 GROUP, VERSION = "external.metrics.k8s.io", "v1beta1"
 METRIC = "s0-metric-api-wanted"
@@ -24,7 +22,7 @@ WINDOW_SECONDS_MAX = 3
 
 
 @contextmanager
-def serving(kube: Kubernetes, read: Callable[[], int]) -> Iterator[None]:
+def serving(api: ApiServer, read: Callable[[], int]) -> Iterator[None]:
     """Serves what `read` returns as the metric, or an error if it fails."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -41,22 +39,20 @@ def serving(kube: Kubernetes, read: Callable[[], int]) -> Iterator[None]:
             pass
 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(kube.scratch / "api.crt", kube.scratch / "api.key")
-    with ThreadPoolExecutor() as thread:
-        server = thread.submit(_listen_on_hub, kube, Handler).result()
-    with server:
+    tls.load_cert_chain(api.scratch / "api.crt", api.scratch / "api.key")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            _register(kube, server.server_port)
+            _register(api, server.server_port)
             yield
         finally:
             server.shutdown()
 
 
-def create_hpa(kube: Kubernetes) -> None:
+def create_hpa(api: ApiServer) -> None:
     """Creates the HPA that KEDA would for the release's ScaledObject."""
-    scaled = kube.get("scaledobject", "coracle")["spec"]
+    scaled = api.get("scaledobject", "coracle")["spec"]
     [trigger] = scaled["triggers"]
     behavior = scaled["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
     for rules in behavior.values():
@@ -72,21 +68,14 @@ def create_hpa(kube: Kubernetes) -> None:
             {"type": "External", "external": {"metric": {"name": METRIC}, "target": target}}
         ],
     }
-    kube.create("autoscaling/v2", "HorizontalPodAutoscaler", "keda-hpa-coracle", spec=spec)
+    api.create("autoscaling/v2", "HorizontalPodAutoscaler", "keda-hpa-coracle", spec=spec)
 
 
-def _listen_on_hub(kube: Kubernetes, handler: type[BaseHTTPRequestHandler]) -> ThreadingHTTPServer:
-    """Moves the calling thread into the API server's network for good, and listens there."""
-    with (kube.namespaces / "net").open() as network:
-        expect(ctypes.CDLL(None).setns(network.fileno(), 0) == 0, "cannot enter the hub's network")
-    return ThreadingHTTPServer(("127.0.0.1", 0), handler)
-
-
-def _register(kube: Kubernetes, port: int) -> None:
-    kube.define("keda.sh", "v1alpha1", "ScaledObject")
+def _register(api: ApiServer, port: int) -> None:
+    api.define("keda.sh", "v1alpha1", "ScaledObject")
     # Only this kind of Service may lead to loopback.
     loopback = {"type": "ExternalName", "externalName": "127.0.0.1"}
-    kube.create("v1", "Service", "metrics", spec=loopback)
+    api.create("v1", "Service", "metrics", spec=loopback)
     spec = {
         "group": GROUP,
         "version": VERSION,
@@ -95,8 +84,8 @@ def _register(kube: Kubernetes, port: int) -> None:
         "groupPriorityMinimum": 100,
         "versionPriority": 100,
     }
-    kube.create("apiregistration.k8s.io/v1", "APIService", f"{VERSION}.{GROUP}", spec=spec)
-    poll(lambda: kube.run("kubectl", "get", f"--raw=/apis/{GROUP}/{VERSION}"))
+    api.create("apiregistration.k8s.io/v1", "APIService", f"{VERSION}.{GROUP}", spec=spec)
+    retry(lambda: api.run("kubectl", "get", f"--raw=/apis/{GROUP}/{VERSION}"), TIMEOUT)
 
 
 def _answer(path: str, read: Callable[[], int]) -> tuple[int, Object]:

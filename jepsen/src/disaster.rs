@@ -6,7 +6,6 @@ mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;
 pub(crate) mod composed;
-pub(crate) mod epilogue;
 
 use std::time::Duration;
 

@@ -22,7 +22,6 @@ mod forgetting;
 mod keyspace_reclaim;
 mod commit_watch;
 mod apply_watch;
-mod space_waits;
 mod slow_watch;
 mod short_leases;
 
@@ -68,7 +67,6 @@ use replica_dir::{clear_dir, write_initial};
 pub use apply_watch::StalledApply;
 pub use garbage::Collected;
 pub use log_budget::LogBudget;
-pub use space_waits::StuckReplica;
 pub use survivor::{LogSurvey, Rebuild};
 
 /// Interval between checks of the shared log's size.

@@ -91,12 +91,7 @@ class Calls:
         self, parts: list[_Arguments], timeout: object
     ) -> Call[tuple[int | None, str | None, list[Any]]]: ...
     def scan_page(
-        self,
-        bounds: _Arguments,
-        options: _Arguments,
-        resume: object,
-        timeout: object,
-        to_end: bool = False,
+        self, bounds: _Arguments, options: _Arguments, resume: object, timeout: object
     ) -> Call[tuple[list[Item], int, bytes, bool]]: ...
     def delete_range(
         self, bounds: _Arguments, atomic: object, step_keys: object, timeout: object

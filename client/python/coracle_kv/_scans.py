@@ -22,13 +22,12 @@ def scan_items(
     """Yields the items of all pages. The last of the `options` is the size of a page."""
     is_last = False
     while not is_last:
-        page = yield calls.scan_page(keys, options, resume, timeout, to_end=True)
-        items, _, resume, is_last = page
+        items, _, resume, is_last = yield calls.scan_page(keys, options, resume, timeout)
         due = time.monotonic() + RENEW_AFTER
         for item in items:
             if not is_last and time.monotonic() >= due:
                 # The next page reports an error that persists.
                 with contextlib.suppress(CoracleError):
-                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout, to_end=True)
+                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout)
                 due = time.monotonic() + RENEW_AFTER
             yield [item]

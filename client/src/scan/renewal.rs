@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Page;
 use crate::driver::Driver;
-use crate::resume::{Reading, ResumingCall};
+use crate::resume::ResumingCall;
 
 /// Time after which a reader that has not waited for a page renews: half of the default history.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -53,7 +53,6 @@ impl Renewal {
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.running.is_none() && self.due.is_some_and(|due| Instant::now() >= due) {
             let mut call = ResumingCall::new(self.driver.clone(), TIMEOUT, self.request.clone());
-            call.reading = Some(Reading::Renewal);
             self.running = Some(Box::pin(async move { drop(call.next().await) }));
         }
         if let Some(running) = &mut self.running {

@@ -12,4 +12,3 @@ pub mod export;
 pub mod agreement;
 pub mod situation;
 pub mod workload;
-pub mod epilogue;

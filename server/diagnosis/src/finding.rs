@@ -9,7 +9,7 @@ use super::problem::Problem::{
     AddressUnreachable, AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow,
     Isolated, KeysLocked, LeaderFlapping, MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy,
     OperationStuck, Overloaded, QuorumLost, RebalanceStalled, ReplicaDamaged, ReplicaLagging,
-    ReplicaStalled, RoundFailing, UnderReplicated, WaitingForSpace, WritesRefused,
+    ReplicaStalled, RoundFailing, UnderReplicated, WritesRefused,
 };
 
 /// Stands for the cluster where a node id is expected. No member has this id.
@@ -61,7 +61,6 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
             OldCopy,
             Isolated,
             DiskFull,
-            WaitingForSpace,
             DiskSlow,
             CpuStarved,
             ReplicaDamaged,
@@ -82,13 +81,12 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
             Overloaded,
         ],
         Overloaded => &[DiskSlow, ReplicaStalled, CpuStarved, MemoryLow],
-        ReplicaDamaged | AuditLost | WaitingForSpace => &[DiskFull],
+        ReplicaDamaged | AuditLost => &[DiskFull],
         RebalanceStalled => &[NodeDown, Isolated, DiskFull, CapacityLow],
         OperationStuck => &[
             NodeDown,
             Isolated,
             DiskFull,
-            WaitingForSpace,
             DiskSlow,
             CpuStarved,
             ReplicaStalled,

@@ -1,8 +1,7 @@
 //! Writes an import's records concurrently, in file order per key, and advances the saved position.
 //!
-//! Consecutive records form a round, which `sender` divides among the shards. A round has as many
-//! records as may be in flight, or those that have been read, if they are fewer. Rounds that share
-//! a key run one after the other.
+//! Consecutive records with different keys form a round, which `sender` divides among the shards. A
+//! round has as many records as may be in flight, or those that have been read, if they are fewer.
 
 use std::collections::HashSet;
 use std::io;
@@ -50,11 +49,11 @@ struct InFlight {
     bytes: usize,
     /// The round that starts next.
     next: Round,
-    /// The keys of the started rounds.
+    /// The keys of all these rounds.
     keys: HashSet<Bytes>,
 }
 
-/// Consecutive records.
+/// Consecutive records with different keys.
 #[derive(Default)]
 struct Round {
     places: Vec<Place>,
@@ -189,7 +188,8 @@ impl<'a> ImportRun<'a> {
         match checked {
             Ok(record) => {
                 // Writes to the same key must not race: the later record in the file wins.
-                while self.in_flight.keys.contains(&record.key) {
+                while !self.in_flight.keys.insert(record.key.clone()) {
+                    self.start_round();
                     let completed = self.in_flight.rounds.next().await;
                     self.complete(completed.expect("an in-flight key has a pending round"))?;
                 }
@@ -211,7 +211,6 @@ impl<'a> ImportRun<'a> {
         }
         self.in_flight.records += round.places.len();
         self.in_flight.bytes += round.bytes;
-        self.in_flight.keys.extend(round.records.iter().map(|record| record.key.clone()));
         let sender = self.sender.clone();
         self.in_flight.rounds.push_back(Box::pin(async move {
             let results = sender.write(&round.records).await;

@@ -53,17 +53,10 @@ impl<'a> Room<'a> {
     }
 
     /// Returns whether a node has space for a replica of a shard. Every move must leave the reserve
-    /// free, and one from the controller's plans their headroom, unless it restores a missing voter.
-    pub(super) fn fit(
-        &self,
-        kind: OperationKind,
-        shard: &v1::Shard,
-        step: &v1::OperationMove,
-    ) -> Fit {
-        let node = step.to_node;
+    /// free, and one from the controller's plans their headroom.
+    pub(super) fn fit(&self, kind: OperationKind, shard: &v1::Shard, node: u64) -> Fit {
         let Some(disk) = self.reach.disks.get(&node) else { return Fit::Now };
-        let restores = kind == OperationKind::Repair && step.from_node == 0;
-        let is_planned = !is_requested(kind) && kind != OperationKind::Merge && !restores;
+        let is_planned = !is_requested(kind) && kind != OperationKind::Merge;
         let margin = if is_planned { disk.headroom() } else { disk.reserve };
         let incoming = self.incoming.get(&node).copied().unwrap_or(0);
         let needed = [disk.used, margin, incoming, self.bytes(shard.id)];
@@ -84,10 +77,9 @@ impl<'a> Room<'a> {
         &self,
         kind: OperationKind,
         shard: &v1::Shard,
-        step: &v1::OperationMove,
+        node: u64,
     ) -> Result<bool, String> {
-        let node = step.to_node;
-        match self.fit(kind, shard, step) {
+        match self.fit(kind, shard, node) {
             // The move fails for that reason.
             _ if self.reach.ineligible.contains_key(&node) => Ok(true),
             Fit::No if !is_requested(kind) => {
