@@ -220,7 +220,7 @@ waiting='package(coracle-cli) | package(coracle-server) | package(coracle-benche
 # The sizes of the first two tiers. `./x test long` and plain `cargo test` use the tests' own.
 use_small_sizes() {
   export CORACLE_SIM_SEEDS=${CORACLE_SIM_SEEDS:-8} CORACLE_LOG_HISTORIES=${CORACLE_LOG_HISTORIES:-100}
-  export CORACLE_KILL_ROUNDS=${CORACLE_KILL_ROUNDS:-3}
+  export CORACLE_KILL_ROUNDS=${CORACLE_KILL_ROUNDS:-3} CORACLE_EPILOGUE=${CORACLE_EPILOGUE:-0}
 }
 
 # Makes the script end with a table of its suites, and with exit code 1 if one has failed.
@@ -288,6 +288,7 @@ second_computing() {
 
 second_waiting() {
   suite "real time" test_waiting "$second_tier"
+  suite "recovery and epilogue" env CORACLE_EPILOGUE=1 "$out/coracle-jepsen" recover --nodes 3
   test_clients
   suite console check_console test
 }
@@ -383,7 +384,7 @@ verify_scripts() {
     --python-executable "$poll_python" --follow-imports silent docs/poll
   client/go/check lint
   shellcheck x .ci/run client/develop client/go/check cli/console/check \
-    deploy/tool storage/build-rocksdb .cargo/unoptimized-tests
+    deploy/tool deploy/package/kubernetes.sh storage/build-rocksdb .cargo/unoptimized-tests
   check_console lint
 }
 

@@ -1,5 +1,5 @@
-# Uploads the wheels and the npm package of a release to PyPI and npm, once a maintainer has
-# published the draft that release.yml made. CONTRIBUTING.md says what the registries need.
+# Uploads the files of a release to registries, once a maintainer has published the draft that
+# release.yml made. CONTRIBUTING.md says what each environment needs.
 name: publish
 on:
   release:
@@ -9,34 +9,40 @@ permissions:
 jobs:
   registries:
     strategy:
-      # Neither upload can be repeated, so each must be able to run again alone.
+      # PyPI and npm accept a version only once, so each upload must be able to run again alone.
       fail-fast: false
       matrix:
-        registry: [pypi, npm]
+        include:
+          - { environment: pypi, formats: wheel }
+          - { environment: npm, formats: npm }
+          - { environment: images, formats: "image,chart" }
     runs-on: ubuntu-24.04
-    environment: ${{ matrix.registry }}
-    timeout-minutes: 15
+    container: rust:bookworm
+    environment: ${{ matrix.environment }}
+    timeout-minutes: 30
     permissions:
       contents: read
-      # PyPI accepts this identity in place of a token.
+      # PyPI and npm accept this identity in place of a token.
       id-token: write
+      # For GitHub's own registry of images.
+      packages: write
     steps:
-      - name: Download the release's packages
-        run: |
-          gh release download "$GITHUB_REF_NAME" -p '*.whl' -p 'coracle-kv-*.tgz' -p SHA256SUMS
-          sha256sum --check --ignore-missing SHA256SUMS
-          mkdir dist && mv ./*.whl dist/
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      # Trusted publishing needs npm 11.5.1, which Debian and Node.js 22 lack.
+      - if: matrix.environment == 'npm'
+        uses: actions/setup-node@v4
+        with:
+          node-version: 24
+      - run: ./x package download --tag="$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-      - if: matrix.registry == 'pypi'
-        uses: pypa/gh-action-pypi-publish@release/v1
-      - if: matrix.registry == 'npm'
-        uses: actions/setup-node@v4
-        with:
-          node-version: 22
-          registry-url: https://registry.npmjs.org
-      - if: matrix.registry == 'npm'
-        run: npm publish ./coracle-kv-*.tgz
+      - run: ./x package publish --only="$FORMATS" --registry="$REGISTRY"
         env:
-          NODE_AUTH_TOKEN: ${{ secrets.NPM_TOKEN }}
+          FORMATS: ${{ matrix.formats }}
+          REGISTRY: ${{ vars.REGISTRY }}
+          CORACLE_REGISTRY_USER: ${{ vars.REGISTRY_USER }}
+          # The job's token goes to a registry only if this user's name asks for it.
+          CORACLE_REGISTRY_PASSWORD: ${{ vars.REGISTRY_USER == 'github-actions' && github.token || secrets.REGISTRY_PASSWORD }}

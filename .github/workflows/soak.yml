@@ -6,9 +6,19 @@ on:
   workflow_dispatch:
 permissions:
   contents: read
+env:
+  # The checkout belongs to the runner's user, and the container runs as root.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
 jobs:
   soak:
     runs-on: ubuntu-24.04
+    container:
+      image: rust:bookworm
+      # The tests create namespaces and mounts, which cannot lie on the container's own overlay.
+      options: --privileged --init --shm-size=2g
+      volumes: [/tmp]
     # It builds this release and the one before first.
     timeout-minutes: 210
     steps:
@@ -17,12 +27,9 @@ jobs:
           # The part `upgrade` builds the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
-      # The scenarios create namespaces, which needs root.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" ./x soak --dir "$RUNNER_TEMP/soak"
-      - if: failure()
-        run: sudo chown -R "$USER" "$RUNNER_TEMP/soak"
+      - run: ./x soak --dir /tmp/soak
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
           name: logs
-          path: ${{ runner.temp }}/soak/**/*.log
+          path: /tmp/soak/**/*.log

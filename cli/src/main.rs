@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     let (mut parser, words) = (command(), std::env::args_os().collect::<Vec<_>>());
     let matches = parser.try_get_matches_from_mut(&words);
     let parsed = matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
-    let (mut cli, matches) = match parsed {
+    let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
             let error = tips::add(error);
@@ -39,9 +39,6 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
-    if let Command::Put(put) = &mut cli.command {
-        put.is_literal |= slips::has_literal_value(&words);
-    }
     let output = Output::new(&cli.global);
     match slips::check(&parser, &matches, &words, &cli.global, &EnvVars::read()) {
         Ok(_) if lock::is_holder() => {}

@@ -108,7 +108,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         () = notify_while_live(&node, &notifier) => Ok(()),
         () = log.throttle.clone().report_suppressed() => Ok(()),
         () = ignore_hangups(hangup) => Ok(()),
-        () = seeds::watch(&join, &identity) => Ok(()),
+        () = seeds::watch(&node, &join, &identity) => Ok(()),
         () = stopped(&node) => {
             Err(Failure::failed("the node stopped unexpectedly; see its log"))
         }
@@ -250,7 +250,8 @@ fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>, tls_flags: &str)
             "  no cluster yet: this node waits for coracle init\n  \
              single node:    {init}{tls_flags}\n  \
              several nodes:  start the others with --join {peer}, then init with the node \
-             count"
+             count\n  \
+             lost its disk:  do not init; coracle status names the next step"
         );
     }
     // A join list that includes this node is probably the full list, shared by all nodes.

@@ -69,7 +69,8 @@ func Connect(ctx context.Context, seeds string) (*Client, error) {
 
 // Connect returns a client of the keyspace "default", once a node has sent the shard map. The seeds
 // are some nodes, such as "n1:7400,n2:7400". Name those of a standby too, and the client follows
-// when it is promoted. The context limits only this call.
+// when it is promoted. Seeds of two unrelated clusters fail with [InvalidArgument]. The context
+// limits only this call.
 func (config Config) Connect(ctx context.Context, seeds string) (*Client, error) {
 	var addresses []string
 	for _, seed := range strings.Split(seeds, ",") {

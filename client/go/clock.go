@@ -33,11 +33,16 @@ func (c *clock) observeTime(ms uint64) {
 	}
 }
 
+// jump returns how far the wall clock has moved against the monotonic one since began.
+func (c *clock) jump() time.Duration {
+	now := time.Now()
+	return now.Round(0).Sub(c.began) - now.Sub(c.began)
+}
+
 // checkedNowMs is nowMs, but first asks a node if the wall clock has jumped. The monotonic clock
 // stands still while a machine is suspended.
 func (c *cluster) checkedNowMs(ctx context.Context) (uint64, error) {
-	now := time.Now()
-	jump := now.Round(0).Sub(c.began) - now.Sub(c.began)
+	jump := c.jump()
 	if (jump - time.Duration(c.knownJump.Load())).Abs() > clockBound {
 		if err := c.retry(ctx, &call{}, c.fetchMap); err != nil {
 			return 0, err

@@ -69,7 +69,7 @@ func connect(ctx context.Context, config Config, seeds []string) (*cluster, erro
 		return nil, refusal(InvalidArgument, "cannot use the credentials: %v", err)
 	}
 	c := &cluster{config: config, seeds: seeds, nodes: map[string]*node{}, stallMax: watchStallMax}
-	c.began, c.renewal, c.idSecret = time.Now(), newRenewal(&config), newIDSecret()
+	c.began, c.renewal, c.idSecret = time.Now(), newRenewal(&config), randomID()
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.doubt, c.called = make(chan struct{}, 1), make(chan struct{}, 1)
 	c.secrets.Store(first)
@@ -78,7 +78,7 @@ func connect(ctx context.Context, config Config, seeds []string) (*cluster, erro
 		c.cache = &cache{bytesMax: config.CacheBytes, keyspaces: map[string]*watched{}}
 	}
 	go c.followFiles()
-	if err := c.retry(ctx, &call{}, c.fetchMap); err != nil {
+	if err := c.retry(ctx, &call{}, c.fetchFirstMap); err != nil {
 		c.close()
 		return nil, err
 	}
@@ -147,12 +147,22 @@ func (c *cluster) probe(n *node) {
 }
 
 func (c *cluster) fetchMap(ctx context.Context, n *node) error {
-	ctx = context.WithValue(ctx, anyCluster{}, true)
-	response, err := v1.NewClusterServiceClient(n).GetMap(ctx, &v1.GetMapRequest{})
+	m, err := getMap(ctx, n)
 	if err != nil {
 		return err
 	}
-	return c.install(response.Map)
+	return c.install(m)
+}
+
+// getMap returns a node's map, whatever its cluster.
+func getMap(ctx context.Context, n *node) (*v1.ShardMap, error) {
+	ctx = context.WithValue(ctx, anyCluster{}, true)
+	response, err := v1.NewClusterServiceClient(n).GetMap(ctx, &v1.GetMapRequest{})
+	return response.GetMap(), err
+}
+
+func notInitialized() error {
+	return refusal(NotInitialized, "the cluster is not initialized: run `coracle init`")
 }
 
 // watchMap follows the maps of one node after another.
@@ -161,13 +171,17 @@ func (c *cluster) watchMap() {
 		ctx, cancel := context.WithCancel(c.ctx)
 		n := c.choose(&call{})
 		maps, err := v1.NewClusterServiceClient(n).WatchMap(ctx, &v1.WatchMapRequest{})
+		hadMap := false
 		for err == nil {
 			var response *v1.WatchMapResponse
 			if response, err = maps.Recv(); err == nil {
 				err = c.install(response.Map)
+				hadMap = hadMap || err == nil
 			}
 		}
-		cancel()
+		if cancel(); hadMap {
+			c.ids.renew()
+		}
 		c.waitIfIdle()
 		notify(c.doubt)
 	}
@@ -223,7 +237,7 @@ func (c *cluster) install(m *v1.ShardMap) error {
 	next := &routes{ShardMap: m, switches: old.switches, losses: old.losses}
 	switch {
 	case m.GetClusterId() == "":
-		return refusal(NotInitialized, "the cluster is not initialized: run `coracle init`")
+		return notInitialized()
 	case m.ClusterId == id:
 		next = old.merge(m)
 	case m.Continues == id && m.Role == v1.ClusterRole_CLUSTER_ROLE_PRIMARY &&

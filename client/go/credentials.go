@@ -9,7 +9,7 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/hex"
+	"encoding/binary"
 	"encoding/pem"
 	"fmt"
 	"os"
@@ -104,12 +104,16 @@ func (s *secrets) transport() credentials.TransportCredentials {
 	return credentials.NewTLS(s.tls)
 }
 
-// newIDSecret returns a text that no other client can guess.
-func newIDSecret() string {
-	secret := make([]byte, 16)
-	_, _ = rand.Read(secret) // It fails only on systems that cannot run TLS either.
-	return hex.EncodeToString(secret)
+// randomBits returns bits for an id. They come from the system, because processes that resume from
+// one memory snapshot share the state of every generator.
+func randomBits() uint64 {
+	var bits [8]byte
+	_, _ = rand.Read(bits[:]) // It fails only on systems that cannot run TLS either.
+	return binary.LittleEndian.Uint64(bits[:])
 }
+
+// randomID returns 32 hexadecimal digits that no other client can guess.
+func randomID() string { return fmt.Sprintf("%016x%016x", randomBits(), randomBits()) }
 
 // anyCluster marks the context of a call that a node of any cluster may answer.
 type anyCluster struct{}

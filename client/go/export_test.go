@@ -40,6 +40,9 @@ func (c *Client) Spent() float64 {
 func (c *Client) Suspend(span time.Duration) {
 	c.cluster.beganMs.Add(-span.Milliseconds())
 	c.cluster.knownJump.Add(-int64(span))
+	c.cluster.ids.mu.Lock()
+	defer c.cluster.ids.mu.Unlock()
+	c.cluster.ids.jump -= span
 }
 
 // NowMs returns the client's estimate of the cluster's time.

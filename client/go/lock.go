@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"iter"
 	"log/slog"
-	"math/rand/v2"
 	"regexp"
 	"sync"
 	"sync/atomic"
@@ -28,8 +27,6 @@ const (
 )
 
 var holderID = regexp.MustCompile(`^[0-9a-fA-F]{32}:`)
-
-func randomID() string { return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64()) }
 
 // Lock is an acquired lock or a won election. The client renews it until it is released or lost.
 // A loss is also logged as a warning, through [log/slog].

@@ -162,10 +162,10 @@ func (o *pushOrder) next(nowMs uint64) (uint64, string) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if nowMs > o.lastMs || nowMs+millis(pushStepBackMax) < o.lastMs {
-		o.lastMs, o.count = nowMs, rand.Uint64()>>1
+		o.lastMs, o.count = nowMs, randomBits()>>1
 	}
 	o.count++
-	return o.lastMs, fmt.Sprintf("%016x%016x", o.count, rand.Uint64())
+	return o.lastMs, fmt.Sprintf("%016x%016x", o.count, randomBits())
 }
 
 // encode encodes a record. That fails only for names that are not UTF-8, and those are checked.

@@ -238,6 +238,9 @@ func (c *cluster) failure(ctx context.Context, call *call, count tally, e *Error
 // goesOn records the outcome of a failed attempt, and returns whether another may succeed.
 func (c *cluster) goesOn(call *call, count tally, e *Error) bool {
 	if call.id != nil {
+		if e.Kind == RetryWindowPassed {
+			c.ids.renew()
+		}
 		isRejected := (e.Kind == TooLarge || e.Kind == InvalidArgument) && e.number("index") != 0
 		switch {
 		case isRejected:
@@ -293,7 +296,7 @@ func (b *budget) spend(now time.Time) bool {
 // requestID returns the id of a write, and draws one if it has none.
 func (c *cluster) requestID(call *call) *v1.RequestId {
 	if call.id == nil {
-		c.ids.open(call, c.routes.Load().shard(call.keyspace, call.key).GetId(), c.nowMs())
+		c.ids.open(call, c.routes.Load().shard(call.keyspace, call.key).GetId(), c.nowMs(), c.jump())
 	}
 	return call.id
 }
@@ -303,6 +306,7 @@ func (c *cluster) requestID(call *call) *v1.RequestId {
 type requestIDs struct {
 	mu      sync.Mutex
 	byShard map[uint64]*sequences
+	jump    time.Duration // That of the wall clock when byShard began.
 }
 
 type sequences struct {
@@ -310,15 +314,27 @@ type sequences struct {
 	open                 map[uint64]bool
 }
 
-func (ids *requestIDs) open(call *call, shard, birth uint64) {
+// renew gives later writes new client ids. Processes that resume from one memory snapshot have the
+// same ones, and notice it by a refused id, a lost map watch, or a jump of the clock. Open writes
+// keep their ids.
+func (ids *requestIDs) renew() {
 	ids.mu.Lock()
 	defer ids.mu.Unlock()
+	ids.byShard = nil
+}
+
+func (ids *requestIDs) open(call *call, shard, birth uint64, jump time.Duration) {
+	ids.mu.Lock()
+	defer ids.mu.Unlock()
+	if (jump - ids.jump).Abs() > clockBound {
+		ids.byShard, ids.jump = nil, jump
+	}
 	s := ids.byShard[shard]
 	if s == nil {
 		if ids.byShard == nil || len(ids.byShard) >= shardsMax {
 			ids.byShard = map[uint64]*sequences{}
 		}
-		s = &sequences{client: max(rand.Uint64(), 1), next: 1, lowest: 1, open: map[uint64]bool{}}
+		s = &sequences{client: max(randomBits(), 1), next: 1, lowest: 1, open: map[uint64]bool{}}
 		ids.byShard[shard] = s
 	}
 	call.id = &v1.RequestId{Client: s.client, Sequence: s.next, Birth: birth, LowestUnanswered: s.lowest}

@@ -517,6 +517,43 @@ func TestFollowsOnlyAClusterThatContinuesItsOwn(t *testing.T) {
 	}
 }
 
+func TestAClientDoesNotGuessBetweenClusters(t *testing.T) {
+	t.Parallel()
+	silent := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer silent.Close()
+	// Its map names no seed, so the client waits longer for each.
+	start := func(shardMap *v1.ShardMap) *scripted {
+		node := startScripted(t, shardMap)
+		node.set(func() { shardMap.Nodes = nil })
+		return node
+	}
+	old, empty := start(&v1.ShardMap{ClusterId: "old"}), start(&v1.ShardMap{})
+	seeds := old.address + "," + empty.address + "," + silent.Addr().String() + ","
+	_, err := coracle.Connect(ctx, seeds+start(&v1.ShardMap{ClusterId: "new"}).address)
+	fails(t, err, coracle.InvalidArgument)
+
+	successor := start(&v1.ShardMap{ClusterId: "new", Continues: "old"})
+	kv := must(coracle.Connect(ctx, old.address+","+empty.address+","+successor.address))
+	defer kv.Close()
+	must(kv.Put(ctx, "k", nil))
+	equal(t, []int{len(old.seen()), len(successor.seen())}, []int{0, 1})
+}
+
+func TestAClientThatMayBeACopyDrawsItsOwnID(t *testing.T) {
+	tooOld := fault(codes.FailedPrecondition, "RETRY_WINDOW_PASSED", coracle.Unknown)
+	node := startScripted(t, distant("default"), tooOld)
+	kv := node.connect(t, patient)
+	for _, suspension := range []time.Duration{0, time.Hour, 0} {
+		must(kv.Increment(ctx, "n", 1))
+		kv.Suspend(suspension)
+	}
+	var sequences []uint64
+	for _, request := range node.seen() {
+		sequences = append(sequences, request.GetWrite().RequestId.Sequence)
+	}
+	equal(t, sequences, []uint64{1, 1, 2, 1})
+}
+
 func TestTheTraceparentReachesTheNode(t *testing.T) {
 	const trace, span = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})

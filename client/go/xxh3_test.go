@@ -2,31 +2,35 @@ package coracle
 
 import (
 	"bytes"
-	"encoding/hex"
-	"os"
-	"regexp"
-	"strconv"
 	"testing"
 )
 
+// The vectors are those of proto/README.md, which is not part of the module.
 func TestPositionsMatchThePublishedVectors(t *testing.T) {
-	text, err := os.ReadFile("../../proto/README.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	cell := "\\| `(\\w*)` "
-	rows := regexp.MustCompile(cell+cell+cell+cell+cell).FindAllStringSubmatch(string(text), -1)
-	if len(rows) < 10 {
-		t.Fatalf("only %d vectors", len(rows))
-	}
-	for _, row := range rows {
-		seed, _ := strconv.ParseUint(row[1], 0, 64)
-		keyspace, _ := strconv.ParseUint(row[2], 0, 32)
-		entity, _ := hex.DecodeString(row[3])
-		times, _ := strconv.Atoi(row[4])
-		want, _ := strconv.ParseUint(row[5], 16, 64)
-		if got := position(seed, uint32(keyspace), bytes.Repeat(entity, times)); got != want {
-			t.Errorf("%s: got %016x", row[0], got)
+	for _, row := range []struct {
+		seed     uint64
+		keyspace uint32
+		entity   string
+		times    int
+		want     uint64
+	}{
+		{0, 1, "", 1, 0x0da1a8141638550f},
+		{0, 1, "hello", 1, 0x5efc2451a5cc1a38},
+		{1, 1, "hello", 1, 0x7d8074ff2053839f},
+		{0, 2, "hello", 1, 0x81fcabbac9d532ba},
+		{12626974, 1, "user:42/", 1, 0xaf5ae16871f736b7},
+		{18446744073709551615, 4294967295, "\x00\xff", 1, 0xfa4046ec1a166046},
+		{12626974, 1, "\x00\x01\x02\x03\x04\x05\x06\x07\x08\x09\x0a\x0b", 1, 0xd0e43463881e5621},
+		{12626974, 1, "a", 124, 0x94dc4b7be03e1b8e},
+		{12626974, 1, "b", 125, 0x92b5189d6af001cf},
+		{12626974, 1, "c", 236, 0x159a027dc273ff32},
+		{12626974, 1, "d", 237, 0x30bcd8e8c121a7a5},
+		{12626974, 7, "e", 1024, 0xb4174ba8c7d07fe0},
+		{12626974, 7, "f", 4096, 0xe750d1bdee61c46f},
+	} {
+		entity := bytes.Repeat([]byte(row.entity), row.times)
+		if got := position(row.seed, row.keyspace, entity); got != row.want {
+			t.Errorf("%q %d times: got %016x, want %016x", row.entity, row.times, got, row.want)
 		}
 	}
 }

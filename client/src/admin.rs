@@ -200,18 +200,23 @@ impl Admin {
         options: ForRestore,
         layout: &Layout,
     ) -> Result<Initialized, Error> {
+        let (closed, continues) = (options.closed, options.continues.unwrap_or_default());
+        let further = v1::InitRequest { closed, continues, ..Default::default() };
+        self.init_with_wire(init, layout, further).await
+    }
+
+    /// Like [`Admin::init`], with a layout and the request's further fields. Not a stable API.
+    #[doc(hidden)]
+    pub async fn init_with_wire(
+        &self,
+        init: Init,
+        layout: &Layout,
+        further: v1::InitRequest,
+    ) -> Result<Initialized, Error> {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
-        let (closed, continues) = (options.closed, options.continues.unwrap_or_default());
-        let request = v1::InitRequest {
-            shards,
-            replicas,
-            nodes,
-            closed,
-            continues,
-            layout: layout.to_wire(),
-            ..Default::default()
-        };
+        let layout = layout.to_wire();
+        let request = v1::InitRequest { shards, replicas, nodes, layout, ..further };
         let call = |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().init(request).await }

@@ -62,6 +62,8 @@ impl AnyNode {
         let deadline = Instant::now() + self.timeout;
         let (mut attempts, mut refusals, mut previous) = (0u32, Refusals::default(), None);
         loop {
+            let checked = self.watcher.check_seeds(deadline).await;
+            checked.map_err(|fault| Error::from_fault(fault, attempts, false))?;
             attempts = attempts.saturating_add(1);
             refusals.begin_attempt(self.watcher.pool.dialer().generation());
             let time_limit = time_limit(self.attempt_timeout, self.timeout, attempts);

@@ -527,11 +527,16 @@ pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
     if status.source().is_none() {
         return Fault::from_status(status);
     }
-    let outcome = match causes(status).any(|cause| cause.is::<ConnectError>()) {
+    let outcome = match is_connect_error(status) {
         true => Outcome::NotApplied,
         false => Outcome::Unknown,
     };
     Fault::new(Reason::Unreachable, unreachable_message(status, address)).with_outcome(outcome)
+}
+
+/// Returns whether a call failed because no connection could be opened.
+pub(crate) fn is_connect_error(status: &Status) -> bool {
+    causes(status).any(|cause| cause.is::<ConnectError>())
 }
 
 /// Describes a connection that failed or broke.

@@ -26,6 +26,7 @@ use crate::error::{Error, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
 use crate::mark::WriteMark;
+use crate::page_nodes::PageNodes;
 use crate::pipeline::{Pipeline, Tasks, WhenFull};
 use crate::refusals::Refusals;
 use crate::replica_selector::ReplicaSelector;
@@ -68,6 +69,7 @@ pub(crate) struct Driver {
     pub(crate) busy: BusyEntities,
     pub(crate) commit_turns: Turns,
     pub(crate) lock_turns: Turns,
+    pub(crate) page_nodes: PageNodes,
     clock: ClockCheck,
     pushes: PushOrder,
     budget: RetryBudget,
@@ -135,6 +137,7 @@ impl Driver {
             busy: BusyEntities::default(),
             commit_turns: Turns::default(),
             lock_turns: Turns::default(),
+            page_nodes: PageNodes::default(),
             budget: RetryBudget::new(Instant::now()),
             selector: ReplicaSelector::default(),
             hedging: Default::default(),
@@ -460,7 +463,7 @@ impl<'a> RetryLoop<'a> {
             self.write = None;
         }
         if self.is_write && self.write.is_none() {
-            self.write = Some(self.driver.watcher.session.open(route.shard));
+            self.write = Some(self.driver.open_write(route.shard));
         }
         let id = self.write.as_ref().map(|write| {
             let id = write.id();

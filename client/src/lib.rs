@@ -26,6 +26,7 @@ mod cluster_header;
 mod connection;
 mod adaptive_limit;
 mod node_limiter;
+mod page_nodes;
 mod pipeline;
 mod idleness;
 mod map_watcher;

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use parking_lot::{Mutex, RwLock};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand::rngs::{StdRng, SysRng};
+use rand::{RngExt, SeedableRng, TryRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -31,8 +31,10 @@ use crate::route::{RouteTable, Routes};
 use crate::session::Session;
 
 mod install;
+mod seeds;
 
 use install::with_epoch;
+use seeds::SeedCheck;
 
 /// Initial and maximum backoff after no node returned a map. The maximum bounds how long a client
 /// takes to notice that its cluster is up.
@@ -73,12 +75,15 @@ pub(crate) struct MapWatcher {
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
+    seed_check: SeedCheck,
     /// The cluster of an earlier client. It matters only until the first map.
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
     pub(crate) distance: Distance,
     pub(crate) idleness: Arc<Idleness>,
     random: Mutex<StdRng>,
+    /// Whether ids come from `random` too, as a simulation needs.
+    pub(crate) is_seeded: bool,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
     refresh_lock: tokio::sync::Mutex<()>,
     /// Serializes keyspace lookups, so that concurrent callers share one.
@@ -115,11 +120,13 @@ impl MapWatcher {
             session,
             era: RwLock::default(),
             seeds,
+            seed_check: SeedCheck::default(),
             earlier: None,
             attempt_timeout,
             distance: Distance::default(),
             idleness: Arc::new(Idleness::new()),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
+            is_seeded: false,
             refresh_lock: tokio::sync::Mutex::new(()),
             lookup_lock: tokio::sync::Mutex::new(()),
             lookup_misses: AtomicU64::new(0),
@@ -154,9 +161,17 @@ impl MapWatcher {
         self.random.lock().random::<f64>()
     }
 
-    /// Returns 64 random bits.
+    /// Returns 64 random bits for an id. They come from the system, because processes that resume
+    /// from one memory snapshot share the state of every generator.
     pub(crate) fn random_bits(&self) -> u64 {
-        self.random.lock().random::<u64>()
+        let from_system = (!self.is_seeded).then(|| SysRng.try_next_u64().ok()).flatten();
+        from_system.unwrap_or_else(|| self.random.lock().random::<u64>())
+    }
+
+    /// Gives later writes new client ids, at any sign that another process may have the same ones:
+    /// a refused request id, a lost map watch, or a jump of the clock. Open writes keep their ids.
+    pub(crate) fn renew_client_ids(&self) {
+        self.session.renew_ids(self.random_bits().max(1));
     }
 
     /// Returns all addresses to try, starting at a random one. Those of other regions come later,
@@ -257,11 +272,13 @@ impl MapWatcher {
         loop {
             let generation = dialer.generation();
             self.pool.replace_outdated();
+            // Asking all seeds at once spares the first map the wait for a silent one.
+            let checking = self.check_seeds(Instant::now() + self.attempt_timeout() * 2);
             tokio::select! {
                 biased;
                 () = dialer.renewed(generation) => {}
                 () = self.switch_to_successor(&mut left) => {}
-                () = self.watch_in_turn(generation) => {}
+                _ = join(checking, self.watch_in_turn(generation)) => {}
             }
         }
     }
@@ -336,6 +353,7 @@ impl MapWatcher {
                     Ok(()) => {
                         // The map may have changed, so recompute the candidates.
                         ended = Some(address);
+                        self.renew_client_ids();
                         break;
                     }
                     Err(status) => rejection = rejection_of(&status, &address).or(rejection),
@@ -345,6 +363,7 @@ impl MapWatcher {
                 backoff = BACKOFF_FIRST;
                 continue;
             }
+            let rejection = self.seed_check.conflict().or(rejection);
             self.rejection.send_replace(rejection.map(|fault| Rejection { generation, fault }));
             sleep(backoff.mul_f64(0.5 + self.random() / 2.0)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -422,7 +441,8 @@ impl MapWatcher {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
                     is_initialized = !map.cluster_id.is_empty();
-                    if let Err(status) = self.install(map) {
+                    let until = Instant::now() + self.attempt_timeout() * 2;
+                    if let Err(status) = self.check_and_install(map, until).await {
                         return status;
                     }
                     *got_map = true;
@@ -441,7 +461,10 @@ impl MapWatcher {
             sleep(EMPTY_NODE_WAIT).await;
             for address in self.candidates().iter().filter(|address| *address != empty) {
                 let map = self.foreign_map(address).await;
-                if map.is_some_and(|map| !map.cluster_id.is_empty() && self.install(map).is_ok()) {
+                let until = Instant::now() + self.attempt_timeout() * 2;
+                if let Some(map) = map.filter(|map| !map.cluster_id.is_empty())
+                    && self.check_and_install(map, until).await.is_ok()
+                {
                     return;
                 }
             }
@@ -474,6 +497,7 @@ impl MapWatcher {
         let mut backoff = BACKOFF_FIRST;
         while Instant::now() < until {
             self.idleness.record_call(Instant::now());
+            self.check_seeds(until).await?;
             let mut rejection = None;
             for address in self.candidates() {
                 match self.fetch(&address, until).await {

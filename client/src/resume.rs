@@ -26,9 +26,28 @@ use crate::span::CallSpan;
 const TIMEOUT_DIVISOR: u32 = 4;
 /// Minimum attempt timeout: a server may search for keys for 250 ms before it ends a page.
 const ATTEMPT_MIN: Duration = Duration::from_millis(300);
-/// Header with which a scan promises to resume only after the last page that reached it. The shards
-/// then keep no history for one that soon ends.
-const READS_TO_END: &str = "coracle-reads-to-end";
+
+/// What a scan does with the pages of a stream. With any of these it promises to resume only after
+/// the last page that it has read, so that its hold can end with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// It reads all.
+    ToEnd,
+    /// It reads the first, and opens another stream for the next.
+    Page,
+    /// It drops the first, and reads no other.
+    Renewal,
+}
+
+impl Reading {
+    fn header(self) -> (&'static str, &'static str) {
+        match self {
+            Reading::ToEnd => ("coracle-reads-to-end", "1"),
+            Reading::Page => ("coracle-reads-page", "next"),
+            Reading::Renewal => ("coracle-reads-page", "renewal"),
+        }
+    }
+}
 
 /// A request with a streamed response that a token can resume.
 pub(crate) trait Resumable: Clone + Send + Sync + 'static {
@@ -42,7 +61,7 @@ pub(crate) trait Resumable: Clone + Send + Sync + 'static {
         connection: &Connection,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Part>>, Status>> + Send;
 
-    /// Returns the key range, for routing.
+    /// Returns the key range and a scan's token, for routing.
     fn range(&self) -> v1::ScanRequest;
 
     /// Stores the part's resume token in the request and returns how to continue.
@@ -86,8 +105,8 @@ pub(crate) struct ResumingCall<R: Resumable> {
     /// An attempt that failed may have had an effect.
     pub(crate) outcome_unknown: bool,
     pub(crate) done: bool,
-    /// Whether to send [`READS_TO_END`].
-    pub(crate) reads_to_end: bool,
+    /// `None` unless it is a scan that makes that promise.
+    pub(crate) reading: Option<Reading>,
 }
 
 impl<R: Resumable> ResumingCall<R> {
@@ -103,7 +122,7 @@ impl<R: Resumable> ResumingCall<R> {
             streams_opened: 0,
             outcome_unknown: false,
             done: false,
-            reads_to_end: false,
+            reading: None,
         }
     }
 
@@ -135,6 +154,8 @@ impl<R: Resumable> ResumingCall<R> {
                 return Err(StreamError::Closed);
             }
             driver.watcher.idleness.record_call(Instant::now());
+            let checked = driver.watcher.check_seeds(deadline).await;
+            checked.map_err(|fault| StreamError::Fault(Box::new(fault), attempts))?;
             attempts += 1;
             refusals.begin_attempt(self.generation());
             let time_limit = time_limit(driver.watcher.attempt_timeout(), self.timeout, attempts);
@@ -202,6 +223,18 @@ impl<R: Resumable> ResumingCall<R> {
         }
     }
 
+    /// Picks the node of the next stream: that of the last page, unless anything has failed.
+    fn next_node(&self) -> Result<Arc<Pipeline>, Fault> {
+        let (watcher, range) = (&self.driver.watcher, self.request.range());
+        let stays = self.reading.is_some() && self.failed_nodes.is_empty();
+        let last = stays.then(|| self.driver.page_nodes.get(&range.resume_token)).flatten();
+        let last = last.filter(|address| watcher.is_healthy(&watcher.routes.table(), address));
+        match last.and_then(|address| watcher.pool.get(&address)) {
+            Some(pipeline) => Ok(pipeline),
+            None => choose_node(watcher, &range, &self.failed_nodes),
+        }
+    }
+
     /// Waits for one part. Opens a stream if needed, which the node must accept by `accept_by`.
     /// While pages arrive, only the `deadline` ends either wait.
     async fn attempt(
@@ -215,8 +248,7 @@ impl<R: Resumable> ResumingCall<R> {
         if let Some((pipeline, _)) = &self.stream {
             record_failure(&mut self.failed_nodes, pipeline.connection().address());
         } else {
-            let pipeline =
-                choose_node(&self.driver.watcher, &self.request.range(), &self.failed_nodes)?;
+            let pipeline = self.next_node()?;
             if self.era.is_some_and(|era| era != pipeline.connection().era()) {
                 // Restored keys have higher versions than the token, so it would skip them all.
                 let message = format!(
@@ -231,8 +263,8 @@ impl<R: Resumable> ResumingCall<R> {
                 let header = context.to_string().parse().expect("it is ASCII");
                 request.metadata_mut().insert(trace_context::HEADER, header);
             }
-            if self.reads_to_end {
-                request.metadata_mut().insert(READS_TO_END, MetadataValue::from_static("1"));
+            if let Some((name, value)) = self.reading.map(Reading::header) {
+                request.metadata_mut().insert(name, MetadataValue::from_static(value));
             }
             let opening = R::open(request, pipeline.connection());
             let answer = match while_moving(&pipeline, (accept_by, deadline), opening).await {
@@ -261,7 +293,14 @@ impl<R: Resumable> ResumingCall<R> {
         pipeline.connection().record_response();
         self.era = Some(pipeline.connection().era());
         self.failed_nodes.clear();
-        match self.request.advance(&part) {
+        let after = self.request.advance(&part);
+        if after == AfterPart::Continue
+            && matches!(self.reading, Some(Reading::Page | Reading::ToEnd))
+        {
+            let token = self.request.range().resume_token;
+            self.driver.page_nodes.add(&token, pipeline.connection().address());
+        }
+        match after {
             AfterPart::Continue => {}
             AfterPart::Reopen => self.stream = None,
             AfterPart::End => (self.stream, self.done) = (None, true),

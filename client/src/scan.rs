@@ -20,7 +20,7 @@ use crate::connection::Connection;
 use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
 use crate::request::{CallContext, version_zero_error};
-use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
+use crate::resume::{AfterPart, Reading, Resumable, ResumingCall, StreamError};
 
 mod list;
 mod renewal;
@@ -158,16 +158,24 @@ impl Scan {
 
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
-        self.open(false)
+        self.open(None)
     }
 
     /// Like [`Scan::pages`], for a reader that does not come back with a page's token. The shards
-    /// then keep no history for a scan that soon ends.
+    /// then hold its version only until the scan ends.
     pub fn pages_to_end(self) -> Pages {
-        self.open(true)
+        self.open(Some(Reading::ToEnd))
     }
 
-    fn open(self, reads_to_end: bool) -> Pages {
+    /// Like [`Scan::pages_to_end`], for the clients of other languages, which take one page and
+    /// resume for the next. They drop a page of one byte, which only keeps the version.
+    #[doc(hidden)]
+    pub fn page_to_end(self) -> Pages {
+        let reading = if self.request.page_bytes == 1 { Reading::Renewal } else { Reading::Page };
+        self.open(Some(reading))
+    }
+
+    fn open(self, reading: Option<Reading>) -> Pages {
         let driver = self.context.driver.clone();
         let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
         let timeout = timeout.min(TIMEOUT_MAX);
@@ -175,7 +183,7 @@ impl Scan {
         let renewal = Renewal::new(driver.clone(), &self.request);
         let pages = ResumingCall::new(driver, timeout, self.request);
         let mut pager = Pager { pages, checked: false, cache };
-        (pager.pages.done, pager.pages.reads_to_end) = (self.is_empty, reads_to_end);
+        (pager.pages.done, pager.pages.reading) = (self.is_empty, reading);
         let pages = try_unfold(pager, |mut pager| async move {
             let page = pager.next_page().await?;
             Ok(page.map(|page| (page, pager)))
@@ -287,7 +295,8 @@ impl Resumable for v1::ScanRequest {
     fn range(&self) -> v1::ScanRequest {
         let (start, end) = (self.start.clone(), self.end.clone());
         let (keyspace, prefix) = (self.keyspace.clone(), self.prefix.clone());
-        v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() }
+        let resume_token = self.resume_token.clone();
+        v1::ScanRequest { keyspace, start, end, prefix, resume_token, ..Default::default() }
     }
 
     fn advance(&mut self, page: &v1::ScanResponse) -> AfterPart {

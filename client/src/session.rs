@@ -77,7 +77,8 @@ const DRIFT_DIVISOR: u32 = 8_192;
 /// Request id allocator and session token of one client.
 #[derive(Debug)]
 pub(crate) struct Session {
-    open: Mutex<Sequences>,
+    /// The allocator for new writes. An open write keeps the one that gave its id.
+    sequences: Mutex<Arc<Mutex<Sequences>>>,
     started: Instant,
     /// Cluster time at `started`, derived from the latest response; 0 before the first.
     started_ms: AtomicU64,
@@ -89,7 +90,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(client: u64) -> Session {
         Session {
-            open: Mutex::new(Sequences::new(client)),
+            sequences: Mutex::new(Arc::new(Mutex::new(Sequences::new(client)))),
             started: Instant::now(),
             started_ms: AtomicU64::new(0),
             token: Mutex::default(),
@@ -187,9 +188,20 @@ impl Session {
     }
 
     /// Opens a logical write that is first sent to `shard`.
-    pub(crate) fn open(self: &Arc<Self>, shard: ShardId) -> OpenWrite {
-        let sequence = self.open.lock().open(shard);
-        OpenWrite { session: self.clone(), sequence, created_ms: self.cluster_time_ms() }
+    pub(crate) fn open(&self, shard: ShardId) -> OpenWrite {
+        let sequences = self.sequences.lock().clone();
+        let sequence = sequences.lock().open(shard);
+        OpenWrite { sequences, sequence, created_ms: self.cluster_time_ms() }
+    }
+
+    /// Gives new writes other client ids, from the random `client` on.
+    pub(crate) fn renew_ids(&self, client: u64) {
+        *self.sequences.lock() = Arc::new(Mutex::new(Sequences::new(client)));
+    }
+
+    /// Returns whether the client ids are still those from which `write` got its own.
+    pub(crate) fn has_ids_of(&self, write: &OpenWrite) -> bool {
+        Arc::ptr_eq(&self.sequences.lock(), &write.sequences)
     }
 }
 
@@ -197,7 +209,7 @@ impl Session {
 /// again.
 #[derive(Debug)]
 pub(crate) struct OpenWrite {
-    session: Arc<Session>,
+    sequences: Arc<Mutex<Sequences>>,
     sequence: OpenSequence,
     created_ms: u64,
 }
@@ -210,13 +222,13 @@ impl OpenWrite {
 
     /// Returns the client watermark: the lowest unanswered sequence number of this client id.
     pub(crate) fn lowest_unanswered(&self) -> u64 {
-        self.session.open.lock().lowest_unanswered(&self.sequence)
+        self.sequences.lock().lowest_unanswered(&self.sequence)
     }
 }
 
 impl Drop for OpenWrite {
     fn drop(&mut self) {
-        self.session.open.lock().close(&self.sequence);
+        self.sequences.lock().close(&self.sequence);
     }
 }
 
@@ -250,12 +262,16 @@ mod tests {
 
     #[test]
     fn watermark_follows_the_oldest_open_write_of_a_shard() {
-        let session = Arc::new(Session::new(7));
+        let session = Session::new(7);
         let _stuck = session.open(ShardId(3));
         let [first, second] = [5, 5].map(|shard| session.open(ShardId(shard)));
         assert_eq!((second.id().sequence, second.lowest_unanswered()), (2, 1));
         drop(first);
         assert_eq!(second.lowest_unanswered(), 2);
+        session.renew_ids(8);
+        let third = session.open(ShardId(5));
+        assert_eq!((third.id().client, third.lowest_unanswered()), (8, 1));
+        assert_eq!((second.lowest_unanswered(), session.has_ids_of(&second)), (2, false));
     }
 
     /// A read must also name shards that the client's map is too old to know. Otherwise a parent

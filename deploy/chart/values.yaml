@@ -75,6 +75,9 @@ persistence:
 # RollingUpdate replaces one pod at a time. OnDelete replaces only the pods that you delete.
 updateStrategy:
   type: RollingUpdate
+# Makes every rollout wait while a pod is down. Set it if you have the right to create a
+# ValidatingAdmissionPolicy. It has no effect before Kubernetes 1.30.
+rolloutGuard: false
 
 # The Service for clients.
 service:
@@ -123,6 +126,7 @@ serviceAccount:
 extraEnv: []
 extraEnvFrom: []
 extraVolumes: []
+# A mount at /tmp replaces the chart's emptyDir, which holds temporary files on the machine's disk.
 extraVolumeMounts: []
 
 # Runs `coracle standby follow` in a pod of its own, with the nodes' account, credentials and extras.
@@ -136,6 +140,18 @@ standby:
       cpu: 250m
     limits:
       memory: 1Gi
+
+# Prepares a Job that runs `coracle restore` in such a pod. You start it with `kubectl create job`.
+restore:
+  # The backup, such as s3://bucket/prod/main.
+  from: ""
+  # Further arguments, such as --all.
+  flags: []
+  resources:
+    requests:
+      cpu: 1
+    limits:
+      memory: 2Gi
 
 monitoring:
   # Adds a PodMonitor, a PrometheusRule and a dashboard. Needs the Prometheus Operator.

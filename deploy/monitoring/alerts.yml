@@ -203,6 +203,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has less free disk space than its reserve."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#disk_full"
+      - alert: CoracleWaitingForSpace
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="waiting_for_space"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: waiting_for_space
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's replicas lack the disk space to catch up, move, split or merge."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#waiting_for_space"
       - alert: CoracleLogDiskSlow
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="disk_slow"}[2m])) > 0
         for: 5m

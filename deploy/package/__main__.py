@@ -5,10 +5,16 @@ parts, which always run in this order (default: build pack check):
   arrange  rearrange the compiled program by a profile, with BOLT; `build` includes this
   pack     make the packages and SHA256SUMS
   check    install, run, upgrade and remove each package on test machines; needs root,
-           except for the chart, the wheel and the npm package
+           except for the wheel and the npm package. Without the image, the chart is only rendered
   source   check `cargo install --git`, and the client as a git dependency
-  scaling  check only the chart's autoscaling, with 3, 6, 3 and 6 pods under load; with
-           --program it builds nothing
+  cluster  check only the checkout's chart, on a Kubernetes; needs root, and takes any build
+           as --program
+  alpine   build, pack and check the wheel and the npm package for musl; needs Docker or Podman
+  merge    join the directories of --from into one release, and check what is joined
+  proxy    check the Go module with its own requirements, from Go's module proxy
+  draft    draft a release on GitHub with the files
+  download fetch the files of this version's release from GitHub
+  publish  upload the formats of --only to --registry
 """
 
 import argparse
@@ -19,19 +25,30 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import alpine
 import arrange
 import build
 import check
 import check_clients
-import check_scaling
+import check_publish
 import check_source
+import go_module
+import machine
+import merge
 import modules
 import pack
+import publish
 import release
+import source
 import target
-from host import CHECKOUT, MACHINE, Failure, expect, install, say
+from host import CACHE, CHECKOUT, MACHINE, Failure, empty_directory, expect, install, run, say
 
-PARTS = ("build", "arrange", "pack", "check", "source", "scaling")
+PARTS = (
+    *("build", "arrange", "pack", "check", "source", "cluster"),
+    *("alpine", "merge", "proxy", "draft", "download", "publish"),
+)
+# These formats are the same for all architectures, so only one of them makes them.
+PORTABLE = ("chart", "go")
 
 
 def _path(text: str) -> Path:
@@ -74,14 +91,39 @@ def _parse() -> argparse.Namespace:
         f"(default: build commit {release.PREVIOUS_COMMIT})",
     )
     add("--bench", metavar="FILE", type=_path, help="coracle-bench (default: build it)")
+    add(
+        "--from",
+        dest="platforms",
+        metavar="DIR",
+        type=_path,
+        nargs="+",
+        default=[],
+        help="the packages of earlier runs, for `merge`; checks start the program of their tarball",
+    )
+    add(
+        "--container",
+        action="store_true",
+        help="in a container without systemd: rearrange its cgroups for the checks on Kubernetes",
+    )
+    add("--tag", help="fail unless this is the version's tag, and `merge` gets every platform")
+    add("--repository", metavar="URL", help="for `merge`: the npm package's source repository")
+    add(
+        "--registry",
+        help="for `publish`: a URL for wheel and npm; HOST[/PATH] for image and chart, with the "
+        f"login in ${publish.USER} and ${publish.PASSWORD}",
+    )
     how = parser.add_mutually_exclusive_group().add_argument
     how("--profile", metavar="FILE", type=_path, help="arrange by this profile, without training")
     how("--plain", action="store_true", help="do not arrange the program")
     options = parser.parse_args()
     options.dist = options.dist.resolve()
     options.parts = options.parts or ("build", "pack", "check")
-    # The chart is the same for all architectures, so only one of them makes it.
-    usual = [kind for kind in release.FORMATS if kind != "chart" or MACHINE == "x86_64"]
+    uploads = set((options.only or "").split(","))
+    if "publish" in options.parts and not (options.registry and uploads <= set(publish.UPLOADS)):
+        parser.error(f"`publish` needs --registry, and --only with {', '.join(publish.UPLOADS)}")
+    if "merge" in options.parts and not options.platforms:
+        parser.error("`merge` needs --from, with the directory of each platform's packages")
+    usual = [kind for kind in release.FORMATS if kind not in PORTABLE or MACHINE == "x86_64"]
     options.only = options.only.split(",") if options.only else usual
     for given, known in ((options.parts, PARTS), (options.only, release.FORMATS)):
         for name in set(given) - set(known):
@@ -95,6 +137,9 @@ def _build(options: argparse.Namespace) -> None:
     starts_node = "check" in options.parts and not options.endpoint and target.system() == "glibc"
     has_program = (options.servers or starts_node) and not options.program
     if has_program:
+        say("a first build of all formats takes up to three hours of processor time")
+        if MACHINE == "x86_64" and not options.plain and arrange.obstacle():
+            build.install_bolt()
         build.checkout()
     if set(options.servers) - {"image", "chart"} and not options.program:
         build.harness()
@@ -123,12 +168,60 @@ def _pack(options: argparse.Namespace) -> None:
         pack.current(program, current, options.servers)
     for kind in options.clients:
         pack.client(kind, modules.file(options.modules or modules.DIRECTORY, kind), current)
+    if "go" in options.only:
+        pack.go(current)
+
+
+def _program(options: argparse.Namespace) -> Path:
+    """Returns the program that serves the checks of the clients."""
+    if options.program or not options.platforms:
+        return Path(options.program or build.PROGRAM)
+    parts = [release.in_directory(directory) for directory in options.platforms]
+    tarballs = [part.verified("tarball") for part in parts if part.file("tarball").exists()]
+    expect(tarballs, f"--from has no tarball for {MACHINE}: add its directory, or pass --program")
+    directory = empty_directory(CACHE / "unpacked")
+    run("tar", "--no-same-owner", "--strip-components=1", "-xzf", tarballs[0], "-C", directory)
+    return directory / "bin/coracle"
 
 
 def _client_checks(options: argparse.Namespace) -> check.Checks:
-    program = None if target.system() == "macos" else options.program or build.PROGRAM
+    current = release.in_directory(options.dist)
+    program = None if target.system() == "macos" else _program(options)
     server = check_clients.Server(options.endpoint, program)
-    return check.of_clients(options.clients, release.in_directory(options.dist), server)
+    checks = check.of_clients(options.clients, current, server)
+    if "go" in options.only and program:
+        checks["go: test outside the checkout"] = partial(go_module.check, current, program)
+    return checks
+
+
+def _registry_checks(formats: list[str], current: release.Release) -> check.Checks:
+    checks = {"image": check_publish.image, "chart": check_publish.chart}
+    return {f"{it}: publish, fetch": partial(checks[it], current) for it in checks if it in formats}
+
+
+def _merge(options: argparse.Namespace, merged: release.Release) -> check.Checks:
+    """Merges the platforms, and returns the checks of what none of them has made alone."""
+    parts = [release.in_directory(directory) for directory in options.platforms]
+    merge.join(parts, merged, options.repository)
+    if missing := ", ".join(merge.missing(merged)):
+        expect(not options.tag, f"{options.tag} lacks {missing}: give --from every platform")
+        say(f"warning: {merged.directory} is not for release: it lacks {missing}")
+    formats = [kind for kind in ("image", "chart", "npm") if merged.file(kind).exists()]
+    checks = _registry_checks(formats, merged)
+    if "npm" in formats:
+        server = check_clients.Server(options.endpoint, _program(options))
+        checks |= check.of_clients(["npm"], merged, server)
+    return checks
+
+
+def _publish(options: argparse.Namespace, current: release.Release) -> None:
+    if "draft" in options.parts:
+        publish.draft(current)
+    if "download" in options.parts:
+        publish.download(current)
+    if "publish" in options.parts:
+        for kind in options.only:
+            publish.UPLOADS[kind](current, options.registry)
 
 
 def _package_checks(options: argparse.Namespace) -> check.Checks:
@@ -150,29 +243,43 @@ def _package_checks(options: argparse.Namespace) -> check.Checks:
 
 
 def _run(options: argparse.Namespace) -> None:
+    current = release.Release(options.dist, source.version(CHECKOUT))
+    is_tag_right = options.tag in (None, "", current.tag)
+    expect(is_tag_right, f"the tag is {options.tag}, but Cargo.toml needs {current.tag}")
     needs_root = "check" in options.parts and set(options.servers) - {"chart"}
     expect(
         os.geteuid() == 0 or not needs_root,
         "`check` creates namespaces: run it as root, or run only `./x package build pack`",
     )
+    if options.container:
+        machine.vacate_container()
     if "build" in options.parts:
         _build(options)
     elif "arrange" in options.parts:
         _arrange(options, lambda: build.BENCH if build.BENCH.is_file() else build.bench())
     if "pack" in options.parts:
         _pack(options)
-    checks = _package_checks(options) | _client_checks(options) if "check" in options.parts else {}
+    checks: check.Checks = {}
+    if "check" in options.parts:
+        checks = _package_checks(options) | _client_checks(options)
+        checks |= _registry_checks(options.only, release.in_directory(options.dist))
     if "source" in options.parts:
         checks["source: cargo install --git"] = check_source.program
         checks["source: the client as a git dependency"] = check_source.client
-    if "scaling" in options.parts:
+    if "cluster" in options.parts:
         program = options.program or build.PROGRAM
         expect(program.is_file(), f"{program} is missing: pass --program, or add the part `build`")
-        chart = CHECKOUT / "deploy/chart"
-        checks["scaling: autoscaler and guard"] = partial(check_scaling.guard, chart)
-        checks["scaling: 3, 6, 3 and 6 pods"] = partial(check_scaling.under_load, chart, program)
+        checks |= check.on_kubernetes(partial(check.unreleased, program))
+    if "alpine" in options.parts:
+        alpine.make(_program(options), options.dist)
+    if "merge" in options.parts:
+        checks |= _merge(options, current)
+    if "proxy" in options.parts:
+        test = partial(go_module.check_requirements, current, _program(options))
+        checks["go: test with its own requirements"] = test
     if checks:
         check.run_all(checks)
+    _publish(options, current)
 
 
 def main() -> int:

@@ -3,16 +3,18 @@
 The HPA controller and the API server's proxy to the metric are the real ones.
 """
 
+import ctypes
 import json
 import ssl
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from api_server import NAMESPACE, TIMEOUT, ApiServer, Object
-from host import Failure, retry
+from host import Failure, expect
+from kubernetes import NAMESPACE, Kubernetes, Object, poll
 
 GROUP, VERSION = "external.metrics.k8s.io", "v1beta1"
 METRIC = "s0-metric-api-wanted"
@@ -22,7 +24,7 @@ WINDOW_SECONDS_MAX = 3
 
 
 @contextmanager
-def serving(api: ApiServer, read: Callable[[], int]) -> Iterator[None]:
+def serving(kube: Kubernetes, read: Callable[[], int]) -> Iterator[None]:
     """Serves what `read` returns as the metric, or an error if it fails."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -39,20 +41,22 @@ def serving(api: ApiServer, read: Callable[[], int]) -> Iterator[None]:
             pass
 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(api.scratch / "api.crt", api.scratch / "api.key")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    tls.load_cert_chain(kube.scratch / "api.crt", kube.scratch / "api.key")
+    with ThreadPoolExecutor() as thread:
+        server = thread.submit(_listen_on_hub, kube, Handler).result()
+    with server:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            _register(api, server.server_port)
+            _register(kube, server.server_port)
             yield
         finally:
             server.shutdown()
 
 
-def create_hpa(api: ApiServer) -> None:
+def create_hpa(kube: Kubernetes) -> None:
     """Creates the HPA that KEDA would for the release's ScaledObject."""
-    scaled = api.get("scaledobject", "coracle")["spec"]
+    scaled = kube.get("scaledobject", "coracle")["spec"]
     [trigger] = scaled["triggers"]
     behavior = scaled["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
     for rules in behavior.values():
@@ -68,14 +72,21 @@ def create_hpa(api: ApiServer) -> None:
             {"type": "External", "external": {"metric": {"name": METRIC}, "target": target}}
         ],
     }
-    api.create("autoscaling/v2", "HorizontalPodAutoscaler", "keda-hpa-coracle", spec=spec)
+    kube.create("autoscaling/v2", "HorizontalPodAutoscaler", "keda-hpa-coracle", spec=spec)
 
 
-def _register(api: ApiServer, port: int) -> None:
-    api.define("keda.sh", "v1alpha1", "ScaledObject")
+def _listen_on_hub(kube: Kubernetes, handler: type[BaseHTTPRequestHandler]) -> ThreadingHTTPServer:
+    """Moves the calling thread into the API server's network for good, and listens there."""
+    with (kube.namespaces / "net").open() as network:
+        expect(ctypes.CDLL(None).setns(network.fileno(), 0) == 0, "cannot enter the hub's network")
+    return ThreadingHTTPServer(("127.0.0.1", 0), handler)
+
+
+def _register(kube: Kubernetes, port: int) -> None:
+    kube.define("keda.sh", "v1alpha1", "ScaledObject")
     # Only this kind of Service may lead to loopback.
     loopback = {"type": "ExternalName", "externalName": "127.0.0.1"}
-    api.create("v1", "Service", "metrics", spec=loopback)
+    kube.create("v1", "Service", "metrics", spec=loopback)
     spec = {
         "group": GROUP,
         "version": VERSION,
@@ -84,8 +95,8 @@ def _register(api: ApiServer, port: int) -> None:
         "groupPriorityMinimum": 100,
         "versionPriority": 100,
     }
-    api.create("apiregistration.k8s.io/v1", "APIService", f"{VERSION}.{GROUP}", spec=spec)
-    retry(lambda: api.run("kubectl", "get", f"--raw=/apis/{GROUP}/{VERSION}"), TIMEOUT)
+    kube.create("apiregistration.k8s.io/v1", "APIService", f"{VERSION}.{GROUP}", spec=spec)
+    poll(lambda: kube.run("kubectl", "get", f"--raw=/apis/{GROUP}/{VERSION}"))
 
 
 def _answer(path: str, read: Callable[[], int]) -> tuple[int, Object]:

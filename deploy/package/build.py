@@ -21,6 +21,9 @@ BENCH = CACHE / "target/release/coracle-bench"
 # The harness lies beside the program, here and in a package.
 HARNESS = "coracle-jepsen"
 
+# Measured on x86-64, with RocksDB.
+COST = "75 minutes of processor time"
+
 # libclang: bindgen reads RocksDB's header. make: jemalloc. binutils: ar and readelf.
 TOOLS = ("libclang-dev", "make", "binutils")
 
@@ -37,6 +40,14 @@ def checkout() -> None:
     _compile(source.of_checkout(), revision, PLAIN, arrange.LINK_FLAG)
     # Otherwise `pack` could take the program of an earlier build.
     PROGRAM.unlink(missing_ok=True)
+
+
+def install_bolt() -> None:
+    """Installs what `arranged` needs, so that no release is slower by oversight."""
+    try:
+        install(*arrange.PACKAGES.split())
+    except Failure as error:
+        raise Failure(f"{error}\nAdd --plain to go on without BOLT.") from error
 
 
 def arranged(profile: Path | None, load_generator: Callable[[], Path]) -> None:
@@ -61,9 +72,14 @@ def unarranged(reason: str) -> None:
 
 
 def harness() -> None:
-    """Builds the fault harness on its own, so that its features do not reach the program."""
+    """Builds the fault harness on its own, so that its features do not reach the program.
+
+    It needs neither link-time optimization nor line tables. Without them, cargo compiles all
+    dependencies again, but tokio's `test-util` makes it compile the large ones again anyway.
+    """
     say(f"building {HARNESS}")
-    targets = ["-p", HARNESS, "--bin", HARNESS]
+    quick = ['--config=profile.release.lto="off"', "--config=profile.release.debug=false"]
+    targets = ["-p", HARNESS, "--bin", HARNESS, *quick]
     built = _cargo_build(source.of_checkout(), source.revision(), *targets)
     _keep(built / HARNESS, PROGRAM.with_name(HARNESS))
 
@@ -94,7 +110,7 @@ def rocksdb_variables(directory: str) -> dict[str, str]:
 
 
 def _compile(tree: Path, revision: str, program: Path, *flags: str) -> None:
-    say(f"building {source.version(tree)} ({revision}); the first time takes an hour of CPU")
+    say(f"building {source.version(tree)} ({revision}); the first time takes {COST}")
     # `cargo rustc` passes its flags only to the last crate, so other builds share the rest.
     built = _cargo_build(tree, revision, "--bin", "coracle", "--", *flags, verb="rustc")
     _keep(built / "coracle", program)

@@ -1,10 +1,12 @@
 """Lists the checks of a release's files, runs them, and prints the verdicts."""
 
+import json
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+import bare_image
 import chart
 import check_chart
 import check_clients
@@ -12,8 +14,9 @@ import check_container
 import check_pods
 import check_scaling
 import check_system
-from host import Failure, expect, say, scratch_directory
-from release import Release
+from host import CHECKOUT, HERE, Failure, expect, say, scratch_directory
+from kubernetes import Subject
+from release import Release, version_of
 
 Checks = dict[str, Callable[[], None]]
 
@@ -39,22 +42,39 @@ def of_packages(
             checks[upgrade] = partial(check_container.image_upgrade, previous, release)
         if kind == "chart":
             checks["chart: render"] = partial(chart.check, release)
-            checks["chart: on an API server"] = partial(check_chart.life_cycle, release)
-            checks["chart: autoscaler and guard"] = partial(
-                check_scaling.guard, release.verified("chart")
-            )
         if kind == "chart" and "image" in formats:
-            checks["chart: pods without credentials"] = partial(check_pods.insecure, release)
-            checks["chart: pods with credentials"] = partial(check_pods.secured, release)
-            checks["chart: 3, 6, 3 and 6 pods under load"] = partial(_scale_image, release)
+            checks |= on_kubernetes(partial(_released, release))
     return checks
 
 
-def _scale_image(release: Release) -> None:
-    with scratch_directory() as scratch:
-        image = check_container.unpack(release, scratch)
-        program = Path(str(image.base) + image.program())
-        check_scaling.under_load(release.verified("chart"), program)
+def on_kubernetes(subject: Callable[[Path], Subject]) -> Checks:
+    """Returns the checks of the chart with an image. `subject` gets a directory for its files."""
+
+    def run(check: Callable[[Subject], None]) -> None:
+        with scratch_directory() as scratch:
+            check(subject(scratch))
+
+    checks = {
+        "procedures": check_chart.life_cycle,
+        "credentials and keys": check_pods.secured,
+        "restore and standby": check_pods.backups,
+        "autoscaler and guard": check_scaling.guard,
+        "3, 6, 3 and 6 pods": check_scaling.under_load,
+    }
+    return {f"kubernetes: {name}": partial(run, check) for name, check in checks.items()}
+
+
+def _released(release: Release, scratch: Path) -> Subject:
+    image = check_container.unpack(release, scratch)
+    program = Path(str(image.base) + image.program())
+    return Subject(release.verified("chart"), release.verified("image"), program)
+
+
+def unreleased(program: Path, scratch: Path) -> Subject:
+    """Returns the checkout's chart, with an image of any build of the program."""
+    config = json.loads((HERE / "files/image.json").read_text())
+    bare_image.make(f"coracle:{version_of(program)}", program, config, scratch / "image.tar")
+    return Subject(CHECKOUT / "deploy/chart", scratch / "image.tar", program)
 
 
 def of_clients(formats: Sequence[str], release: Release, server: check_clients.Server) -> Checks:

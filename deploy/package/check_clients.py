@@ -129,7 +129,7 @@ def _run_example(project: _Project, interpreter: str, name: str, server: Server)
     with ExitStack() as stack:
         endpoint = server.endpoint
         if not endpoint and server.program:
-            endpoint = stack.enter_context(_node(server.program, project.directory))
+            endpoint = stack.enter_context(node(server.program, project.directory))
         if not endpoint:
             say("  no node runs on this system, so the example was only type-checked")
             return
@@ -141,7 +141,7 @@ def _run_example(project: _Project, interpreter: str, name: str, server: Server)
 
 
 @contextmanager
-def _node(program: Path, directory: Path) -> Iterator[str]:
+def node(program: Path, directory: Path) -> Iterator[str]:
     """Provides the address of a new cluster of one node."""
     expect(program.is_file(), f"{program} is missing: run `./x package build`, or use --program")
     with ExitStack() as stack:

@@ -7,6 +7,7 @@ credentials, which user 10001 must be able to read, or with --insecure.
 import json
 import shutil
 import tarfile
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -45,12 +46,31 @@ def make(payload: Payload, scratch: Path, output: Path) -> None:
         "io.containerd.image.name": f"docker.io/library/{name}",
         "org.opencontainers.image.ref.name": payload.version,
     }
-    index = {"schemaVersion": 2, "mediaType": f"{MEDIA}.index.v1+json", "manifests": [entry]}
     docker = {"Config": _blob_path(config), "RepoTags": [name], "Layers": [_blob_path(layer)]}
     write(layout / "oci-layout", json.dumps({"imageLayoutVersion": "1.0.0"}))
-    write(layout / "index.json", json.dumps(index))
+    write(layout / "index.json", json.dumps(_index([entry])))
     write(layout / "manifest.json", json.dumps([docker]))
     _archive(layout, output, payload.time)
+
+
+def join(archives: Sequence[Path], layout: Path) -> list[str]:
+    """Makes a layout with one image for the archives' architectures, and returns their names."""
+    layout.mkdir()
+    entries = []
+    for archive in archives:
+        run("tar", "--no-same-owner", "-xf", archive, "-C", layout)
+        [entry] = json.loads((layout / "index.json").read_text())["manifests"]
+        manifest = json.loads((layout / _blob_path(entry)).read_text())
+        config = json.loads((layout / _blob_path(manifest["config"])).read_text())
+        del entry["annotations"]
+        entries.append(entry | {"platform": {key: config[key] for key in ("architecture", "os")}})
+    joined = _add_json(layout, _index(entries), "index.v1+json")
+    write(layout / "index.json", json.dumps(_index([joined])))
+    return [entry["platform"]["architecture"] for entry in entries]
+
+
+def _index(entries: list[dict[str, Any]]) -> dict[str, Any]:
+    return {"schemaVersion": 2, "mediaType": f"{MEDIA}.index.v1+json", "manifests": entries}
 
 
 def _install_debian(payload: Payload, downloads: Path, root: Path) -> None:

@@ -127,6 +127,25 @@ class Machine:
         expect(words[0] == self._boot.command[0], f"its first process is still {words[0]}")
 
 
+def vacate_container(root: Path = Path("/sys/fs/cgroup")) -> None:
+    """Moves a container's processes to the cgroup `init`, beside which Kubernetes gets its own.
+
+    With cgroup v2, only a cgroup without processes passes its controllers on.
+    """
+    # Neither v1 nor the root cgroup of a whole machine has this file.
+    if not (root / "cgroup.type").exists():
+        return
+    try:
+        (root / "init").mkdir(exist_ok=True)
+        for process in (root / "cgroup.procs").read_text().split():
+            with suppress(ProcessLookupError):
+                (root / "init/cgroup.procs").write_text(process)
+        controllers = (root / "cgroup.controllers").read_text().split()
+        (root / "cgroup.subtree_control").write_text(" ".join(f"+{it}" for it in controllers))
+    except OSError as error:
+        raise Failure(f"--container needs a container with --privileged: {error}") from error
+
+
 def _create_cgroup() -> Path:
     """Creates a control group below that of this process, for a machine's systemd to manage."""
     mounts = run("findmnt", "--noheadings", "--list", "--types=cgroup2", "--output=TARGET").split()

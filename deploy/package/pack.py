@@ -7,6 +7,7 @@ from pathlib import Path
 import chart
 import deb
 import elf
+import go_module
 import image
 import modules
 import notices
@@ -70,6 +71,13 @@ def client(kind: str, module: Path, release: Release) -> None:
     wanted = release.file(kind)
     expect(output == wanted, f"made {output.name}, but the workspace's version needs {wanted.name}")
     say(f"made {output} ({output.stat().st_size / 1e6:.1f} MB)")
+    release.write_sums()
+
+
+def go(release: Release) -> None:
+    """Packs the Go module."""
+    go_module.make(release.file("go"))
+    say(f"made {release.file('go')}")
     release.write_sums()
 
 

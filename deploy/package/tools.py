@@ -10,13 +10,13 @@ from host import CACHE, install, require, run, say, write
 PYTHON_PINS = ("maturin==1.17.0", "wheel==0.48.0", "mypy==2.5.0")
 
 
-def python() -> Path:
-    """Returns the directory of the programs in PYTHON_PINS. Installs them on first use."""
-    key = hashlib.sha256(repr((PYTHON_PINS, sys.version)).encode()).hexdigest()[:16]
+def python(pins: tuple[str, ...] = PYTHON_PINS) -> Path:
+    """Returns the directory of some packages' programs. Installs them on first use."""
+    key = hashlib.sha256(repr((pins, sys.version)).encode()).hexdigest()[:16]
     directory = CACHE / "tools" / key
     if not (directory / "complete").exists():
-        say(f"installing {', '.join(PYTHON_PINS)} into {directory}")
-        run(venv(directory) / "pip", "install", "--quiet", *PYTHON_PINS)
+        say(f"installing {', '.join(pins)} into {directory}")
+        run(venv(directory) / "pip", "install", "--quiet", *pins)
         write(directory / "complete", "")
     return directory / "bin"
 

@@ -138,6 +138,8 @@ pub struct SimCluster {
     pub observer: Observer,
     /// The object storage that all nodes share. With an odd seed, it refuses to replace objects.
     pub buckets: Arc<MemoryBuckets>,
+    /// A clock that is always right.
+    exact_clock: SimClock,
     /// Time of each machine's last power loss.
     power_losses: RefCell<BTreeMap<usize, Instant>>,
     /// Whether each boot draws its own Raft timeouts.
@@ -193,12 +195,29 @@ impl SimCluster {
             failpoints,
             observer,
             buckets,
+            exact_clock: SimClock::new(0, 0),
             power_losses,
             mixes_timeouts,
             trace,
             machines,
             seed,
         }
+    }
+
+    /// Adds a machine without starting its node, and returns its index.
+    pub fn add_machine(&mut self) -> usize {
+        let at = self.len();
+        let mut rng = rng::of(self.seed, &format!("machine {at}"));
+        // A new clock would begin at the start of the run.
+        let clock = self.exact_clock.clone();
+        let machine = MachineState { clock, ..MachineState::new(at, &self.settings, &mut rng) };
+        self.machines.push(RefCell::new(machine));
+        at
+    }
+
+    /// Returns the number of machines, without those that were added.
+    pub fn initial_len(&self) -> usize {
+        self.settings.nodes
     }
 
     /// Makes every later boot draw its own Raft timeouts, as during a rolling change.
@@ -325,7 +344,11 @@ impl SimCluster {
 
     /// Returns a builder for a client with its own host and random seed.
     pub fn client(&self, name: &str) -> Builder {
-        let seeds = (0..self.len()).map(|at| listen_address(at, CLIENT_PORT));
+        self.client_of(name, (0..self.len()).map(|at| self.client_address(at)).collect())
+    }
+
+    /// Like [`SimCluster::client`], for a client that begins with only these addresses.
+    pub fn client_of(&self, name: &str, seeds: Vec<String>) -> Builder {
         let builder = Client::builder()
             .seeds(seeds)
             .name(name)

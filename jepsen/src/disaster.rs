@@ -6,6 +6,7 @@ mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;
 pub(crate) mod composed;
+pub(crate) mod epilogue;
 
 use std::time::Duration;
 

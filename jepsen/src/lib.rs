@@ -1,6 +1,7 @@
 //! Lists the modules of the fault harness in dependency order.
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
+pub mod closed_output;
 pub mod observer;
 pub mod cluster;
 pub mod invariant;

@@ -6,12 +6,14 @@ mod real_time;
 use std::process::ExitCode;
 
 use clap::Parser;
+use coracle_jepsen::closed_output;
 use coracle_jepsen::command::{Args, run};
 
 /// Stack of the simulation's thread. Unoptimized, the parser of `coracle` outgrows the default.
 const STACK_BYTES: usize = 16 << 20;
 
 fn main() -> ExitCode {
+    closed_output::watch();
     let args = Args::parse();
     let Some(seed) = args.seed() else { return run(args) };
     entropy::seed(seed);

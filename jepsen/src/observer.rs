@@ -185,6 +185,13 @@ impl Observer {
         self.check(|_| durability::check_read(start, replica, index));
     }
 
+    /// Checks a scan's version against the highest that a replica had `applied` when it began.
+    pub fn check_scan(&self, applied: u64, version: u64) {
+        let rule = "a scan contains every write that any replica had served before it began";
+        let missed = || Err((rule, format!("it reads at {version}, after {applied}")));
+        self.check(|_| if version < applied { missed() } else { Ok(()) });
+    }
+
     /// Returns whether a leader with this status may serve a read.
     pub fn may_serve(&self, start: ReadStart, leader: u64, status: &GroupStatus) -> bool {
         self.with(|state| state.check_lease(start, leader, status).is_ok()).unwrap_or(true)

@@ -7,19 +7,20 @@
 //! the seed. Real time is stopped (`real_time.rs`).
 //!
 //! The load is two to five register clients with up to eight calls in flight each, one read-only
-//! client, and the clients of `side_workload`. Replicas are flushed and compacted throughout, so
-//! that reads at old versions meet the GC threshold.
+//! client, the callers of `plain_calls`, and the clients of `side_workload`. Replicas are flushed and
+//! compacted throughout, so that reads at old versions meet the GC threshold.
 //!
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
 //! One with `--regions` has its own faults and checks, in `regions`.
 //! So has one with `--scaling`, in `scaling`, one with `--claims`, in `claims`, and one with
-//! `--disaster composed`.
+//! `--disaster composed`. Every disaster ends with the epilogue.
 
 mod params;
 mod draw;
 mod side_workload;
+mod plain_calls;
 mod state;
 mod leaks;
 mod write_delays;
@@ -44,8 +45,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::closed_output;
 use crate::disaster::backup::ContinuousBackup;
-use crate::disaster::{Disaster, composed, majority};
+use crate::disaster::{Disaster, composed, epilogue, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use claims::{CIRCUMSTANCES, CLAIMS};
@@ -115,6 +117,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let recorded = panics.clone();
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        closed_output::exit_if_cause(panic);
         recorded.lock().push(format!("panic: {panic}"));
         eprintln!("{panic}");
     }));
@@ -175,6 +178,9 @@ impl Run {
                         majority::destroy_and_recover(cluster, self.seed, trace, in_faults).await;
                     self.violations.extend(recovered.err());
                 }
+                if disaster.is_some() {
+                    self.run_epilogue().await;
+                }
             }
             Ok(Err(why)) => self.violations.push(format!("bootstrap failed: {why}")),
             Err(_) => self.violations.push("bootstrap timed out".to_owned()),
@@ -188,8 +194,17 @@ impl Run {
             composed::run(&self.cluster, self.seed, &self.trace).await;
         self.faults = counts;
         self.violations.extend(violation);
+        self.run_epilogue().await;
         let draws = vec!["composed disasters".to_owned()];
         Report { ok: acknowledged, acknowledged, draws, ..self.report() }
+    }
+
+    /// Ends a disaster with the epilogue, unless a violation is known.
+    async fn run_epilogue(&mut self) {
+        if self.violations.is_empty() {
+            let ended = epilogue::run(&mut self.cluster, self.seed, &self.trace).await;
+            self.violations.extend(ended.err());
+        }
     }
 
     /// Sets the drawn retention on the registers' keyspace, and creates the side workloads'
@@ -298,6 +313,7 @@ impl Run {
             finished = inject => finished,
             () = sample => unreachable!("the sampling loop never ends"),
             () = reclaim => unreachable!("the reclaim loop never ends"),
+            () = plain_calls::run(self, &stopped) => unreachable!("the callers never end"),
             () = self.probe_reads() => unreachable!("the reads never end"),
         };
         if !finished {
@@ -345,7 +361,7 @@ impl Run {
             self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
         draws.extend(self.slowness.map(|slowness| format!("slow {}", slowness.name())));
         draws.extend(self.world.iter().flat_map(|world| world.draws()));
-        draws.push(format!("{} nodes", self.cluster.len()));
+        draws.push(format!("{} nodes", self.cluster.initial_len()));
         draws.push(format!("values of {} bytes", self.load.value_bytes));
         Report {
             seed: self.seed,

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::process::{Child, Command, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::thread;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle_jepsen_check::situation::Situation;
 use coracle_storage_env::Failpoint;
+use rustix::process::Signal;
 
 use crate::simulation::{Report, RunParams};
 
@@ -54,11 +56,11 @@ pub struct Summary {
 }
 
 impl Sweep {
-    /// Runs all seeds and calls `on_report` with every report. Fails if a seed cannot start.
+    /// Runs all seeds and calls `on_report` with every report. Fails if a seed has no verdict.
     pub fn run(&self, on_report: impl Fn(&Report) + Sync) -> Result<Summary, String> {
         let began = Instant::now();
         let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-        let (reports, start_error) = (Mutex::new(BTreeMap::new()), OnceLock::new());
+        let (reports, first_error) = (Mutex::new(BTreeMap::new()), OnceLock::new());
         thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| {
@@ -71,7 +73,7 @@ impl Sweep {
                         let mut report = match run_seed(self.from + at, &self.params) {
                             Ok(report) => report,
                             Err(error) => {
-                                start_error.get_or_init(|| error);
+                                first_error.get_or_init(|| error);
                                 stop.store(true, Ordering::SeqCst);
                                 return;
                             }
@@ -86,7 +88,7 @@ impl Sweep {
                 });
             }
         });
-        if let Some(error) = start_error.into_inner() {
+        if let Some(error) = first_error.into_inner() {
             return Err(error);
         }
         let reports = reports.into_inner().expect("the lock is not poisoned");
@@ -94,21 +96,34 @@ impl Sweep {
     }
 }
 
-/// Runs one seed. A run that crashes or hangs has a violation. One that cannot start is an error,
-/// because it says nothing about the cluster.
+/// Runs one seed. A run that crashes or hangs has a violation. One that cannot start, or that
+/// another process kills, is an error, because it says nothing about the cluster.
 pub fn run_seed(seed: u64, params: &RunParams) -> Result<Report, String> {
     let child = spawn(seed, params).map_err(|error| {
         format!("seed {seed} cannot start: {error}; lower --jobs, or check `ulimit -a`")
     })?;
     let failed = |why: String| Report { seed, violations: vec![why], ..Report::default() };
     Ok(match output_of(child) {
-        Ok(output) => {
+        Ok((status, _)) if is_killed(status) => {
+            let again = reproduction(seed, params);
+            return Err(format!(
+                "seed {seed} was killed from outside ({status}); if memory ran out, lower --jobs, \
+                 or try it alone: {again}"
+            ));
+        }
+        Ok((_, output)) => {
             let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_PREFIX));
             let report = line.and_then(|line| serde_json::from_str(line).ok());
             report.unwrap_or_else(|| failed(format!("the run ended without a report:\n{output}")))
         }
         Err(error) => failed(error.to_string()),
     })
+}
+
+/// Returns whether a process has ended by a signal that no defect of its own raises.
+pub(crate) fn is_killed(status: ExitStatus) -> bool {
+    let sent = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
+    sent.iter().any(|signal| status.signal() == Some(signal.as_raw()))
 }
 
 fn spawn(seed: u64, params: &RunParams) -> io::Result<Child> {
@@ -123,7 +138,7 @@ fn spawn(seed: u64, params: &RunParams) -> io::Result<Child> {
         .spawn()
 }
 
-fn output_of(mut child: Child) -> io::Result<String> {
+fn output_of(mut child: Child) -> io::Result<(ExitStatus, String)> {
     let mut out = child.stdout.take().expect("stdout is piped");
     let mut err = child.stderr.take().expect("stderr is piped");
     let (out, err, ended) = thread::scope(|scope| {
@@ -133,8 +148,8 @@ fn output_of(mut child: Child) -> io::Result<String> {
         (out.join().unwrap_or_default(), err.join().unwrap_or_default(), ended)
     });
     match ended? {
-        true => Ok(format!("{err}{out}")),
-        false => {
+        Some(status) => Ok((status, format!("{err}{out}"))),
+        None => {
             Err(io::Error::other(format!("the run did not end within {SEED_TIMEOUT:?}\n{err}")))
         }
     }
@@ -152,18 +167,18 @@ fn text(pipe: &mut dyn Read) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Waits for the child; returns false if it had to be killed.
-fn wait(child: &mut Child) -> io::Result<bool> {
+/// Waits for the child; returns `None` if it had to be killed.
+fn wait(child: &mut Child) -> io::Result<Option<ExitStatus>> {
     let deadline = Instant::now() + SEED_TIMEOUT;
     while child.try_wait()?.is_none() {
         if Instant::now() >= deadline {
             child.kill()?;
             child.wait()?;
-            return Ok(false);
+            return Ok(None);
         }
         thread::sleep(Duration::from_millis(10));
     }
-    Ok(true)
+    child.try_wait()
 }
 
 impl Summary {

@@ -64,6 +64,9 @@ pub(crate) trait HostServices: Send + Sync + 'static {
     /// Returns whether the log accepts more entries. If not, writes wait in their groups' queues.
     fn log_has_space(&self) -> bool;
 
+    /// Returns the size of the largest entry that the log accepts.
+    fn entry_bytes_max(&self) -> u64;
+
     /// Returns the node's batch interval.
     fn batch_interval(&self) -> Arc<BatchInterval>;
 

@@ -18,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log_store::LogStore;
 use crate::network::snapshot::{CheckpointDir, SnapshotData};
+use crate::space_wait::SpaceWatch;
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
 use crate::testing::NoopObserver;
-use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{LogId, ShardId, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -126,6 +127,7 @@ impl StoreBuilder<TypeConfig, LogStore, LocalMachine, tempfile::TempDir> for Bui
             observer: Arc::new(NoopObserver),
             replica,
             local_groups: Arc::default(),
+            space: Arc::new(SpaceWatch::new(ShardId(1))),
             stop: CancellationToken::new(),
         });
         Ok((

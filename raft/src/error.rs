@@ -49,6 +49,14 @@ pub enum GroupError {
     /// A voter's disk is below its reserve.
     #[error("the disk of a replica is full")]
     DiskFull,
+    /// The command does not fit into a log entry, and was not proposed.
+    #[error("the command has {bytes} bytes, but a log entry may have {max}: send less at once")]
+    TooLarge {
+        /// The encoded size.
+        bytes: u64,
+        /// The log's limit.
+        max: u64,
+    },
     /// The state could not be read.
     #[error("storage: {0}")]
     Storage(String),

@@ -131,8 +131,8 @@ impl Group {
         let embargo = context.embargo(spec.restarted);
         let first_id = context.next_id_range();
         let (fs, slots) = (context.engines.fs(), context.snapshot_slots.clone());
-        let snapshots =
-            Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &spec.store_path, first_id));
+        let (exec, path) = (context.exec.clone(), &spec.store_path);
+        let snapshots = Arc::new(Snapshots::new(fs, exec, slots, spec.shard, path, first_id));
         let networks = start::networks(spec.shard, &context, snapshots.clone(), first_id);
         let NetworkFactory { notices, acks, lease_reads, campaigns, .. } = networks.clone();
         let defers = !spec.restarted && has_only_bootstrap_entry(&context.log, spec.replica)?;

@@ -22,6 +22,7 @@ mod forgetting;
 mod keyspace_reclaim;
 mod commit_watch;
 mod apply_watch;
+mod space_waits;
 mod slow_watch;
 mod short_leases;
 
@@ -67,6 +68,7 @@ use replica_dir::{clear_dir, write_initial};
 pub use apply_watch::StalledApply;
 pub use garbage::Collected;
 pub use log_budget::LogBudget;
+pub use space_waits::StuckReplica;
 pub use survivor::{LogSurvey, Rebuild};
 
 /// Interval between checks of the shared log's size.

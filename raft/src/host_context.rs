@@ -67,6 +67,10 @@ impl HostServices for HostContext {
         self.log.has_queue_space() && self.log.accepts_entries()
     }
 
+    fn entry_bytes_max(&self) -> u64 {
+        self.log.entry_bytes_max()
+    }
+
     fn batch_interval(&self) -> Arc<BatchInterval> {
         self.batch_interval.clone()
     }

@@ -13,6 +13,7 @@ pub mod apply;
 pub mod types;
 pub mod error;
 pub mod observer;
+pub mod space_wait;
 mod entry;
 pub mod lease;
 mod lease_reads;

@@ -19,14 +19,15 @@ pub struct Absorbed {
     pub flushed: bool,
 }
 
-/// A replica's merge progress. Everything reported survives a crash.
+/// A replica's merge progress. Everything reported during a merge survives a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeStatus {
     /// The merge announced by [`crate::group::Group::prepare_merge`].
     pub merging: Option<u64>,
     /// The freeze, on the absorbed side (R).
     pub frozen: Option<Frozen>,
-    /// The epoch at which this replica was found free of out-of-range keys, if it still is.
+    /// The epoch at which this replica was found free of out-of-range keys, if it still is. Until
+    /// a merge is announced, that disregards keyspaces whose entity rule the group lacks.
     pub clean_epoch: Option<u64>,
     /// The last absorb, on the absorbing side (L).
     pub absorbed: Option<Absorbed>,

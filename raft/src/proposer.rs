@@ -539,9 +539,14 @@ impl ProposerTask {
         let now = self.now;
         let timestamp = now.max(self.timestamps.last + 1);
         let ceiling = (now + CEILING_AHEAD).max(timestamp + CEILING_AHEAD_MIN).max(ceiling_min);
+        let encoded = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
+        let (bytes, max) = (encoded.0.len() as u64, self.context.entry_bytes_max());
+        if bytes > max {
+            // A failed append would stop the group.
+            return Err(GroupError::TooLarge { bytes, max });
+        }
         self.timestamps.last = timestamp;
         self.timestamps.ceiling = self.timestamps.ceiling.max(ceiling);
-        let encoded = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
         let (responder, receiver) = ProgressResponder::complete_only();
         let leader = log_id(Position { term, index: 0 }).leader_id;
         // The timestamps are valid only in this term.

@@ -76,20 +76,15 @@ pub(crate) struct SnapshotRoom {
 }
 
 impl SnapshotRoom {
-    /// Refuses a snapshot of `bytes` that must wait. `free` is called only for a large one.
+    /// Refuses a snapshot of `bytes` that must wait.
     ///
     /// Installing frees the old store, so only the growth must fit above the reserve. A replica
     /// that waits may be the one that its group needs for a quorum.
-    pub(crate) fn check(
-        self,
-        bytes: u64,
-        free: impl FnOnce() -> io::Result<u64>,
-    ) -> Result<(), String> {
+    pub(crate) fn check(self, bytes: u64, free: u64) -> Result<(), String> {
         let reserve = self.reserve_bytes;
         if reserve == 0 || bytes <= reserve / SMALL_SNAPSHOT_DIVISOR {
             return Ok(());
         }
-        let free = free().map_err(|error| error.to_string())?;
         let during = bytes.saturating_add((reserve / 2).min(SNAPSHOT_MARGIN_BYTES_MAX));
         let needed = match bytes.saturating_sub(self.store_bytes) {
             0 => during,
@@ -150,7 +145,7 @@ mod tests {
             (100, 62, 0, true),
         ] {
             let room = SnapshotRoom { reserve_bytes: 1_000 * MIB, store_bytes: store * MIB };
-            let checked = room.check(bytes * MIB, || Ok(free * MIB));
+            let checked = room.check(bytes * MIB, free * MIB);
             assert_eq!(checked.is_ok(), starts, "{free} {bytes} {store}");
         }
     }

@@ -32,6 +32,7 @@ use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
 use crate::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::room::SnapshotRoom;
+use crate::space_wait::SpaceWatch;
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
 use crate::testing::NoopObserver;
 use crate::types::{
@@ -59,6 +60,7 @@ fn machine(engines: &Arc<dyn Engines>, store_path: &Path, is_serving: bool) -> S
         observer: Arc::new(NoopObserver),
         replica: ReplicaId(1),
         local_groups: Arc::default(),
+        space: Arc::new(SpaceWatch::new(ShardId(1))),
         stop: CancellationToken::new(),
     })
 }
@@ -292,8 +294,14 @@ impl Receiver {
         file.write_at(CONTENT, 0).expect("a healthy disk");
         let manifest = Manifest::of(&*fs, &source).expect("readable");
         let slots: Arc<SnapshotSlots> = Arc::default();
-        let snapshots =
-            Snapshots::new(fs.clone(), exec(), slots.clone(), Path::new("/shards/1"), 0);
+        let snapshots = Snapshots::new(
+            fs.clone(),
+            exec(),
+            slots.clone(),
+            ShardId(1),
+            Path::new("/shards/1"),
+            0,
+        );
         Self { fs, slots, snapshots, manifest, room: SnapshotRoom::default() }
     }
 
@@ -475,7 +483,8 @@ async fn snapshot_is_unthrottled_under_log_pressure() {
     // One byte per second.
     let slots = Arc::new(SnapshotSlots { rate: 1.into(), ..SnapshotSlots::default() });
     slots.unthrottled.store(true, Ordering::SeqCst);
-    let snapshots = Snapshots::new(fs.clone(), exec(), slots, Path::new("/shards/1"), 0);
+    let snapshots =
+        Snapshots::new(fs.clone(), exec(), slots, ShardId(1), Path::new("/shards/1"), 0);
     let follower =
         OfflineFollower { is_online: AtomicBool::new(true), ..OfflineFollower::default() };
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };

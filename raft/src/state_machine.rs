@@ -46,6 +46,7 @@ use crate::job::blocking;
 use crate::log_store::LogStore;
 use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
 use crate::observer::{EntryWork, Observer, Stage};
+use crate::space_wait::{SpaceWatch, Work};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
@@ -94,6 +95,7 @@ pub(crate) struct MachineParts {
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) replica: ReplicaId,
     pub(crate) local_groups: Arc<LocalGroupsRef>,
+    pub(crate) space: Arc<SpaceWatch>,
     /// Cancelled when the group stops.
     pub(crate) stop: CancellationToken,
 }
@@ -195,7 +197,7 @@ impl StateMachine {
     /// Pauses before a retry on a full disk. Startup must not block, so there it defers the entry
     /// and fails.
     async fn wait_for_space(&self, error: io::Error) -> io::Result<()> {
-        tracing::warn!(live = %self.parts.store_path.display(), %error, "waiting for disk space");
+        self.parts.space.note(Work::Reshape, format_args!("waiting for disk space: {error}"));
         if !self.parts.startup.has_ended() {
             self.parts.startup.postpone_replay();
             return Err(error);

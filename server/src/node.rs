@@ -218,6 +218,12 @@ impl Node {
         &self.addresses
     }
 
+    /// Returns whether a node's peer port answers at `address` within `timeout`.
+    pub async fn is_peer_address(&self, address: &str, timeout: Duration) -> bool {
+        let deadline = tokio::time::Instant::now() + timeout;
+        !self.ctx.transport.inquire(address, deadline).await.is_empty()
+    }
+
     /// Returns the node's membership and status.
     pub fn status(&self) -> v1::NodeStatusResponse {
         self.ctx.status()
@@ -339,8 +345,13 @@ fn advertised(bound: &str, advertise: &Option<coracle_server_base::config::Addre
 }
 
 /// Makes all methods outside `routes` fail with `make_error` instead of `UNIMPLEMENTED`.
-fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
-    let refuse = async move || tonic::Status::from(make_error()).into_http::<axum::body::Body>();
+fn with_fallback_error(
+    routes: Routes,
+    make_error: impl Fn() -> Fault + Clone + Send + Sync + 'static,
+) -> Routes {
+    let refuse = move || {
+        std::future::ready(tonic::Status::from(make_error()).into_http::<axum::body::Body>())
+    };
     Routes::from(routes.into_axum_router().fallback(refuse))
 }
 
@@ -436,7 +447,8 @@ impl NodeContext {
         common: Routes,
     ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
-        let make_error = self.not_serving();
+        let refusing = self.clone();
+        let make_error = move || refusing.not_serving();
         let routes = with_fallback_error(common.clone().add_service(admin), make_error);
         listener.set_routes(self.guarded(routes));
         let stop_joining = self.stop.child_token();
@@ -468,6 +480,7 @@ impl NodeContext {
         let identity = tokio::select! {
             () = self.stop.cancelled() => return None,
             identity = self.data_dir.joined() => identity,
+            never = self.log_claims() => match never {},
         };
         let member = match Member::begin(identity.clone(), &self).await {
             Ok(member) => member,

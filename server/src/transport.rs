@@ -324,6 +324,11 @@ impl PeerTransport {
         self.hub.directory(|directory| directory.chosen_targets(Instant::now()))
     }
 
+    /// Returns the cluster of the [`join_targets`](Self::join_targets), which claims this node.
+    pub fn claim(&self) -> Option<coracle_proto::v1::Claim> {
+        self.hub.directory(|directory| directory.claim(Instant::now()))
+    }
+
     /// Lets this node join the cluster of a member that has just sent it a command.
     pub fn choose_cluster_of(&self, member: &KnownNode) {
         self.hub.directory(|directory| directory.choose_cluster_of(member));

@@ -260,6 +260,11 @@ impl Log {
         });
     }
 
+    /// Returns the size of the largest payload that [`Log::append`] accepts.
+    pub fn entry_bytes_max(&self) -> u64 {
+        self.shared.options.entry_bytes
+    }
+
     /// Returns whether at most `LogOptions::queue_bytes` are queued, so that an append may proceed.
     /// Also true once the log has stopped, so that waiters get the error.
     pub fn has_queue_space(&self) -> bool {

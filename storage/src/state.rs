@@ -48,6 +48,7 @@ mod change_record;
 mod cached_reads;
 mod sample;
 mod deletes;
+mod old_versions;
 mod replica_state;
 
 pub use batch::{Batch, BatchOp, ResultOp};
@@ -66,6 +67,7 @@ pub use filter::{ArcFilter, Filter, FilterState};
 pub use indexed_batch::IndexedBatch;
 pub use key::{Key, Kind, MetaName};
 pub use map_engine::MapEngines;
+pub use old_versions::OldVersions;
 pub use physical::PhysicalKey;
 pub use prefetch::{Lookup, PREFETCH_WINDOW, Prefetch, Prefetcher, Wanted};
 pub use read::{KeyRange, Reader, Scan, ScanItem};

@@ -21,6 +21,7 @@ pub mod layout;
 pub mod scale;
 pub mod shard;
 mod node_log;
+mod node_trust;
 mod node_lifecycle;
 pub mod node;
 mod warnings;

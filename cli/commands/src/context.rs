@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::{Builder, Client};
+use coracle_server_diagnosis::ClaimAdvice;
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,7 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
 use crate::files;
 use crate::pinned::Pinned;
+use crate::quote::printable;
 use roles::Follow;
 
 pub use credentials::{Auth, Secret, read_bundle, read_file};
@@ -416,8 +418,8 @@ impl Target {
         let (began, timeout) = (tokio::time::Instant::now(), given.unwrap_or(TIMEOUT_DEFAULT));
         let Err(error) = client.ready(timeout.min(CONNECT_TIMEOUT)).await else { return Ok(()) };
         let is_deferred = error.retry_after().is_some();
-        if !is_deferred && let Some(node) = self.uninitialized_endpoint(client).await {
-            return Err(no_cluster(&node));
+        if !is_deferred && let Some(failure) = self.empty_nodes_failure(client).await {
+            return Err(failure);
         }
         let (failure, left) = (self.unreachable(&error), timeout.saturating_sub(began.elapsed()));
         let waits = is_deferred || (given.is_some() && failure.exit == Exit::Unreachable);
@@ -427,18 +429,24 @@ impl Target {
         }
     }
 
-    /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
-    async fn uninitialized_endpoint(&self, client: &Client) -> Option<String> {
+    /// Builds an error if endpoints respond, but none of them belongs to a cluster.
+    async fn empty_nodes_failure(&self, client: &Client) -> Option<Failure> {
         let probes = self.endpoints.iter().map(|endpoint| {
-            let admin = client.admin();
+            let admin = client.admin().diagnosis();
             async move {
-                let status = tokio::time::timeout(PROBE_TIMEOUT, admin.node_status(endpoint)).await;
-                Some((endpoint, status.ok()?.ok()?.cluster_id))
+                let status = tokio::time::timeout(PROBE_TIMEOUT, admin.wire_status(endpoint)).await;
+                Some((endpoint, status.ok()?.ok()?))
             }
         });
         let responses: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        let uninitialized = responses.iter().all(|(_, cluster)| cluster.is_empty());
-        responses.first().filter(|_| uninitialized).map(|(endpoint, _)| (*endpoint).clone())
+        let are_empty = responses.iter().all(|(_, status)| status.cluster_id.is_empty());
+        let (endpoint, _) = responses.first().filter(|_| are_empty)?;
+        let claim = responses.iter().find_map(|(_, status)| status.claim.as_ref());
+        Some(match claim.map(ClaimAdvice::of) {
+            Some(advice) => Failure::new(Exit::Unreachable, printable(&advice.evidence))
+                .next(printable(&advice.next())),
+            None => no_cluster(endpoint),
+        })
     }
 
     fn unreachable(&self, error: &coracle_client::Error) -> Failure {
@@ -508,7 +516,7 @@ mod tests {
     async fn endpoints_of_two_clusters_are_refused() {
         let start = |id: &str| FakeCluster::shape().cluster_id(id).start();
         let net = Arc::new(TwoClusters(start("one"), start("two")));
-        let client = net.0.client_builder().net(net.clone()).connect().await.unwrap();
+        let client = net.0.client_builder().net(net.clone()).any_role().connect().await.unwrap();
         let target = |endpoints: &str| {
             let global = Global { endpoints: vec![endpoints.to_owned()], ..Global::default() };
             resolve(&global, &EnvVars::default()).unwrap()

@@ -195,12 +195,18 @@ pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<
     let key = kv.bytes("KEY", &delete.key)?;
     let is_conditional =
         delete.if_present || delete.if_version.is_some() || delete.if_value.is_some();
+    let warn = || {
+        kv.escape_hint(&key).into_iter().for_each(|hint| output.note(&format!("warning: {hint}")));
+    };
     // A delete does not report whether the key existed, but a user who mistyped it needs to know.
-    if !is_conditional && !delete.replaced && !output.is_json() {
+    if output.is_json() {
+        warn();
+    } else if !is_conditional && !delete.replaced {
         let entry = kv.keyspace.get(key.clone()).await;
         let what = || format!("delete {}", kv.quoted(&key));
         if entry.map_err(|error| Failure::call(what(), &error))?.is_none() {
             kv.save_session()?;
+            warn();
             let what = kv.not_found(std::slice::from_ref(&key)).what;
             return output.line(&format!("{what}: nothing to delete"));
         }
@@ -442,7 +448,8 @@ fn read_value(put: &Put) -> Result<Bytes, Failure> {
         return read("standard input", &mut std::io::stdin().lock());
     }
     let mut file = std::fs::File::open(path).map_err(|error| {
-        let next = named.map(|_| "@ names a file; for a literal @, add --literal");
+        let next =
+            named.map(|_| "nothing was written: @ names a file; to store the text, add --literal");
         Failure { next: next.map(str::to_owned), ..Failure::io("read", path, &error) }
     })?;
     read(&path.display().to_string(), &mut file)

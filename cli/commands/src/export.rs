@@ -216,7 +216,8 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
         saved_at: Instant::now(),
         progress,
     };
-    let mut pages = scan.pages();
+    // A state file keeps a token, with which a later run comes back.
+    let mut pages = if run.state_file.is_some() { scan.pages() } else { scan.pages_to_end() };
     loop {
         let page = pages.try_next().await;
         let page = page.map_err(|error| scan_failure(&error, run.state_file.as_deref()))?;

@@ -151,7 +151,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",
-        (_, ErrorKind::NotInitialized) => "start all nodes, then: coracle init --nodes N",
+        (_, ErrorKind::NotInitialized) => "coracle doctor says whether to add the node or run init",
         (_, ErrorKind::Unavailable | ErrorKind::TimedOut) => {
             "coracle doctor shows the cause; raise --timeout to wait longer"
         }
@@ -160,8 +160,10 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         }
         (_, ErrorKind::RateLimited) => "retry at a lower rate; coracle limit ls shows the limits",
         (_, ErrorKind::QuotaExceeded) => "delete keys, or raise the quota: see coracle limit ls",
-        // The message ends with the remedy.
-        (_, ErrorKind::Unauthenticated) => "coracle context show names the credentials in use",
+        // The message ends with the remedy, but names no flag: all clients get it.
+        (_, ErrorKind::Unauthenticated) => {
+            "coracle context show names the credentials in use; --credentials FILE gives others"
+        }
         (_, ErrorKind::DiskFull) => {
             "coracle doctor shows the node: delete keys, free disk space there, or add a node"
         }

@@ -3,7 +3,6 @@
 //! so only those that can destroy data are refused.
 
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
 
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
@@ -82,42 +81,27 @@ pub fn check(
     if name == "put"
         && let Some(value) = inner.get_one::<String>("value")
     {
-        if !has_literal_value(words) {
+        let mut separated = words.iter().skip_while(|word| *word != "--");
+        if !separated.any(|word| word == value.as_str()) {
             warnings.extend(check_value(value)?);
         } else if !inner.get_flag("is_literal") {
-            check_unambiguous(value)?;
+            warnings.extend(source_note(value));
         }
     }
     Ok(warnings)
 }
 
-/// Returns whether the value of a `put` with these arguments follows `--`. It is the last of the
-/// positional arguments, so it does if any word does.
-pub fn has_literal_value(words: &[OsString]) -> bool {
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        if word == "--" {
-            return words.next().is_some();
-        }
-        // Only this flag accepts `--` as its value.
-        if word == "--if-value" {
-            words.next();
-        }
-    }
-    false
-}
-
-/// Refuses a value after `--` that releases before 0.5.0 read from standard input or a file. Scripts
-/// mean either, and a wrong guess overwrites the key.
-fn check_unambiguous(value: &str) -> Result<(), Failure> {
+/// Says where a value after `--` comes from, unless it is text. Scripts for 0.5.0 may mean text.
+fn source_note(value: &str) -> Option<String> {
     let source = match value.strip_prefix('@') {
-        Some(path) if Path::new(path).exists() => "a file",
-        None if value == "-" => "standard input",
-        _ => return Ok(()),
+        Some(path) => format!("the file {}", printable(path)),
+        None if value == "-" => "standard input".to_owned(),
+        None => return None,
     };
-    let value = printable(value);
-    Err(Failure::usage(format!("after --, {value} may be text or {source}, so nothing was done"))
-        .next("add --literal to store the text, or name the source with --value-file"))
+    Some(format!(
+        "the value is read from {source}; --literal stores the text instead, and --value-file \
+         reads without this note"
+    ))
 }
 
 /// Warns of an empty variable that gives way to a context. A script that lost its value acts on its
@@ -290,32 +274,16 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_literal_only_after_the_separator() {
-        for (line, is_literal) in [
-            ("put -- a -", true),
-            ("put a -- -", true),
-            ("put --if-value -- -- a -", true),
-            ("put --if-value --if-value -- a -", true),
-            ("put a -", false),
-            ("put a - --", false),
-            ("put --if-value -- a -", false),
-        ] {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(has_literal_value(&words), is_literal, "{line}");
-            assert_eq!(check_line(line).is_err(), is_literal, "{line}");
-        }
-        assert_eq!(check_line("put --value-file - -- -a"), Ok(Vec::new()));
-    }
-
-    #[test]
-    fn a_value_that_may_name_a_source_needs_a_flag_after_the_separator() {
-        for value in ["-", "@/dev/null"] {
-            let failure = check_line(&format!("put -- a {value}")).expect_err(value);
-            assert!(failure.next.unwrap().contains("--literal"), "{value}");
+    fn a_source_after_the_separator_is_named() {
+        for (value, source) in [("-", "standard input"), ("@no-such-file", "the file no-such-file")]
+        {
+            for line in [format!("put -- a {value}"), format!("put a -- {value}")] {
+                assert!(check_line(&line).expect(&line)[0].contains(source), "{line}");
+            }
             assert_eq!(check_line(&format!("put --literal -- a {value}")), Ok(Vec::new()));
             assert_eq!(check_line(&format!("put a {value}")), Ok(Vec::new()));
         }
-        assert_eq!(check_line("put -- a @no-such-file"), Ok(Vec::new()));
+        assert_eq!(check_line("put --value-file - -- -a"), Ok(Vec::new()));
     }
 
     #[test]

@@ -144,6 +144,13 @@ impl Answers {
                 NodeAnswers::ask(&admin, &map.cluster_id, node.id, &node.address, topic)
             });
             nodes.extend(answers.await.into_iter().map(|(node, answers)| (node.id, answers)));
+            let has_answered = |it: &NodeAnswers| match &it.status {
+                Some(Err(error)) => is_refusal(error),
+                status => status.is_some(),
+            };
+            if topic == Topic::Status && !nodes.values().any(has_answered) {
+                nodes.extend(ask_through_tunnel(&admin, &asked).await.unwrap_or_default());
+            }
         }
         Answers { maps: Some(maps), nodes }
     }
@@ -157,6 +164,21 @@ impl Answers {
                 .next("coracle doctor shows the cause")),
         }
     }
+}
+
+/// Has the node that sent the map ask the others for their status. Returns `None` if it is too old
+/// for that, and so gives its own: the others would seem to be down.
+async fn ask_through_tunnel(
+    admin: &DiagnosisAdmin,
+    nodes: &[Node],
+) -> Option<Vec<(NodeId, NodeAnswers)>> {
+    let answers = ask_each(nodes, |node| timeout(STATUS_TIMEOUT, admin.relayed_status(node.id)));
+    let checked = answers.await.into_iter().map(|(node, status)| {
+        let is_other =
+            matches!(&status, Ok(Ok(it)) if it.node.as_ref().is_none_or(|it| it.id != node.id.0));
+        (!is_other).then(|| (node.id, NodeAnswers { status: status.ok(), ..Default::default() }))
+    });
+    checked.collect()
 }
 
 impl NodeAnswers {
@@ -186,6 +208,9 @@ impl NodeAnswers {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use coracle_client::net::{Connecting, Net};
     use coracle_client::testing::FakeCluster;
     use tokio::time::{Instant, sleep};
 
@@ -200,6 +225,34 @@ mod tests {
         });
         assert_eq!(answers.await, [(&2, 20), (&0, 0), (&2, 20), (&1, 10)]);
         assert_eq!(began.elapsed().as_secs(), 2);
+    }
+
+    /// A network in which only the address `tunnel:1` leads to a node.
+    struct Tunnel(FakeCluster);
+
+    impl Net for Tunnel {
+        fn connect(&self, address: &str) -> Connecting {
+            match address {
+                "tunnel:1" => self.0.connect("n2:7400"),
+                _ => Box::pin(std::future::pending()),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_node_at_the_end_of_a_tunnel_asks_the_others() {
+        let cluster = FakeCluster::start();
+        let builder = cluster.client_builder().net(Arc::new(Tunnel(cluster.clone())));
+        let client = builder.seeds(["tunnel:1"]).connect().await.unwrap();
+        let heard = async || -> Vec<u64> {
+            let nodes = Answers::ask(&client, Topic::Status).await.nodes.into_values();
+            nodes.filter_map(|it| Some(it.status?.ok()?.node?.id)).collect()
+        };
+        assert_eq!(heard().await, [1, 2, 3]);
+        cluster.stop(NodeId(3));
+        assert_eq!(heard().await, [1, 2]);
+        cluster.set_active_version(5);
+        assert!(heard().await.is_empty(), "an older node speaks only for itself");
     }
 
     #[tokio::test]

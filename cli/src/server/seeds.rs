@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_client::{Client, ErrorKind};
+use coracle_server::RunningNode;
 
 /// Delay before each check. Nodes that were started together are up by the first one.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -15,17 +16,21 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Warns once about wrong addresses, and never returns. Stops checking when `identity` exists,
 /// which means that the node has joined a cluster.
-pub(super) async fn watch(join: &BTreeSet<String>, identity: &Path) {
+pub(super) async fn watch(node: &RunningNode, join: &BTreeSet<String>, identity: &Path) {
+    tokio::time::sleep(INTERVAL).await;
     while !join.is_empty() && !identity.exists() {
-        tokio::time::sleep(INTERVAL).await;
         let mut mistakes = Vec::new();
         for address in join {
-            mistakes.extend(check_address(address).await);
+            // A secured peer port would log the check's plain text as this node's mistake.
+            if !node.is_peer_address(address, PROBE_TIMEOUT).await {
+                mistakes.extend(check_address(address).await);
+            }
         }
         if !mistakes.is_empty() && !identity.exists() {
             mistakes.iter().for_each(|text| tracing::warn!("{text}"));
             break;
         }
+        tokio::time::sleep(INTERVAL).await;
     }
     std::future::pending().await
 }

@@ -1,5 +1,5 @@
 //! Renders the Helm chart, and checks the result against the binary. What needs a cluster is in
-//! `./x package`, which also validates the value sets in `chart/` on an API server.
+//! `./x package`, which also validates the value sets in `chart/` on a Kubernetes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -234,10 +234,52 @@ fn a_follower_reaches_the_nodes_without_counting_as_one() {
     assert_eq!(container["env"][0]["value"], "orders.db.svc:7400");
     assert_eq!(container["env"][1]["value"], rendered.env()["CORACLE_CREDENTIALS"]);
     assert_eq!(container["image"], rendered.container()["image"]);
-    assert_eq!(pod["spec"]["volumes"], rendered.pod()["spec"]["volumes"]);
     let name = "app.kubernetes.io/name";
     let nodes = &rendered.find("Service", "orders")["spec"]["selector"];
     assert_ne!(pod["metadata"]["labels"][name], nodes[name]);
+}
+
+#[test]
+fn a_restore_waits_for_the_operator() {
+    assert!(Rendered::new("production", "").0.iter().all(|it| it["kind"] != "CronJob"));
+    let rendered = Rendered::new("platform", "");
+    let spec = &rendered.find("CronJob", "orders-restore")["spec"];
+    assert_eq!(spec["suspend"], true);
+    let container = &spec["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    let args: Vec<String> = serde_json::from_value(container["args"].clone()).unwrap();
+    assert_eq!(args, ["restore", "s3://bucket/west/main", "--all"]);
+    assert_eq!(rendered.pod(), Rendered::new("platform", "restore=null").pod());
+}
+
+#[test]
+fn every_pod_has_one_place_for_temporary_files() {
+    let own = "extraVolumes[0].name=own,extraVolumeMounts[0].name=own,\
+               extraVolumeMounts[0].mountPath=/tmp/";
+    for (set, volume) in [("", "coracle-tmp"), (own, "own")] {
+        let rendered = Rendered::new("platform", set);
+        let follower = &rendered.find("Deployment", "")["spec"]["template"];
+        let restore = &rendered.find("CronJob", "")["spec"]["jobTemplate"]["spec"]["template"];
+        for pod in [rendered.pod(), follower, restore] {
+            let mounts = pod["spec"]["containers"][0]["volumeMounts"].as_array().unwrap();
+            let is_tmp = |it: &&Value| it["mountPath"].as_str().unwrap().starts_with("/tmp");
+            let names: Vec<&Value> = mounts.iter().filter(is_tmp).map(|it| &it["name"]).collect();
+            assert_eq!(names, [volume]);
+            assert_eq!(pod["spec"]["volumes"], rendered.pod()["spec"]["volumes"]);
+        }
+    }
+}
+
+#[test]
+fn rollouts_are_guarded_only_where_that_is_wanted_and_possible() {
+    for (example, version, is_guarded) in [
+        ("production", "1.30.0", true),
+        ("production", "1.29.0", false),
+        ("trial", "1.34.0", false),
+    ] {
+        let args = ["template", &format!("--kube-version={version}"), &values(example), "coracle"];
+        let rendered = stdout(&helm(&args, &checkout("deploy/chart")));
+        assert_eq!(rendered.contains("AdmissionPolicy"), is_guarded, "{example} on {version}");
+    }
 }
 
 #[test]
@@ -260,8 +302,9 @@ fn an_autoscaler_follows_the_wanted_number_behind_a_guard() {
     let url = format!("http://coracle-scale.db.svc.cluster.local:7600/scale?default={pods}");
     assert_eq!(object["triggers"][0]["metadata"]["url"], url);
     assert_eq!(scaled.find("Service", "coracle-scale")["spec"]["ports"][0]["port"], 7600);
-    let policy = &scaled.find("ValidatingAdmissionPolicy", "")["metadata"]["name"];
-    assert_eq!(&scaled.find("ValidatingAdmissionPolicyBinding", "")["spec"]["policyName"], policy);
+    let policy = &scaled.find("ValidatingAdmissionPolicy", ".replicas")["metadata"]["name"];
+    let binding = scaled.find("ValidatingAdmissionPolicyBinding", ".replicas");
+    assert_eq!(&binding["spec"]["policyName"], policy);
 }
 
 #[test]
@@ -325,6 +368,7 @@ fn bad_values_are_refused_with_a_remedy() {
         ("config.limits.connections=1", "Write a whole number from 16"),
         ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
         ("standby.follow=s3://bucket/west/main", "coracle init --standby-of"),
+        ("restore.from=s3://bucket/prod/main", "must say what to restore"),
         ("seeds={ams.example:7500}", "coracle init --regions"),
         ("config.node.slot=1", "is set by the chart"),
         ("persistence.whenScaled=Delete", "needs autoscaling.enabled and autoscaling.guard"),

@@ -168,7 +168,9 @@ fn completions_and_man_pages_are_generated() {
     assert!(text(&run(&home, &["man"], 0).stdout).contains(".TH coracle"));
     let dir = home.path().join("man");
     run(&home, &["man", &dir.display().to_string()], 0);
-    assert!(dir.join("coracle-put.1").exists());
+    let page = std::fs::read_to_string(dir.join("coracle-backup-prune.1")).unwrap();
+    let synopsis = page.lines().skip_while(|line| *line != ".SH SYNOPSIS").nth(1).unwrap();
+    assert!(synopsis.contains("coracle backup prune") && synopsis.contains("keep <"), "{synopsis}");
 }
 
 #[test]

@@ -205,6 +205,8 @@ pub struct Scan {
     pub page_bytes: Option<u32>,
     /// Token of the previous page; empty for the first.
     pub resume_token: Bytes,
+    /// Whether the caller sees no tokens, so that the scan's hold can end with its last page.
+    pub to_end: bool,
 }
 
 /// The request to delete a range.

@@ -154,7 +154,8 @@ async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Resul
     scan = set(scan, call.page_bytes, scan::Scan::page_bytes);
     scan = if call.reverse { scan.reverse() } else { scan };
     scan = if call.keys_only { scan.keys_only() } else { scan };
-    let mut pages = scan.timeout(deadline.remaining()).pages();
+    scan = scan.timeout(deadline.remaining());
+    let mut pages = if call.to_end { scan.page_to_end() } else { scan.pages() };
     // An empty range has no page.
     let empty = || Page {
         entries: Vec::new(),

@@ -219,8 +219,10 @@ class Keyspace {
    * @returns {AsyncGenerator<KeyValue, void, undefined>}
    */
   scan(options) {
+    const pages = (/** @type {ScanOptions | undefined} */ given) =>
+      this.#follow(withOptions({ kind: "scanPage", toEnd: true }, given, RULES.scan), false);
     const again = { ...options, pageBytes: 1 };
-    return itemsOf(this.scanPages(options), (resume) => this.scanPages({ ...again, resume }));
+    return itemsOf(pages(options), (resume) => pages({ ...again, resume }));
   }
 
   /**

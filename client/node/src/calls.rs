@@ -183,6 +183,7 @@ fn scan(fields: &Record) -> Result<Scan, Failure> {
         at: fields.decimal("at")?.map(Version),
         page_bytes: fields.number("pageBytes").map(|bytes| bytes as u32),
         resume_token: fields.bytes("resume").unwrap_or_default(),
+        to_end: fields.flag("toEnd").unwrap_or_default(),
     })
 }
 

@@ -91,7 +91,12 @@ class Calls:
         self, parts: list[_Arguments], timeout: object
     ) -> Call[tuple[int | None, str | None, list[Any]]]: ...
     def scan_page(
-        self, bounds: _Arguments, options: _Arguments, resume: object, timeout: object
+        self,
+        bounds: _Arguments,
+        options: _Arguments,
+        resume: object,
+        timeout: object,
+        to_end: bool = False,
     ) -> Call[tuple[list[Item], int, bytes, bool]]: ...
     def delete_range(
         self, bounds: _Arguments, atomic: object, step_keys: object, timeout: object

@@ -22,12 +22,13 @@ def scan_items(
     """Yields the items of all pages. The last of the `options` is the size of a page."""
     is_last = False
     while not is_last:
-        items, _, resume, is_last = yield calls.scan_page(keys, options, resume, timeout)
+        page = yield calls.scan_page(keys, options, resume, timeout, to_end=True)
+        items, _, resume, is_last = page
         due = time.monotonic() + RENEW_AFTER
         for item in items:
             if not is_last and time.monotonic() >= due:
                 # The next page reports an error that persists.
                 with contextlib.suppress(CoracleError):
-                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout)
+                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout, to_end=True)
                 due = time.monotonic() + RENEW_AFTER
             yield [item]

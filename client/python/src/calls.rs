@@ -189,12 +189,14 @@ impl Calls {
         self.timed(Kind::Named(Named { call, arguments: given.collect::<PyResult<_>>()? }), timeout)
     }
 
+    #[pyo3(signature = (bounds, options, resume, timeout, to_end = false))]
     fn scan_page(
         &self,
         bounds: Bounds<'_>,
         options: ScanOptions<'_>,
         resume: &Object<'_>,
         timeout: &Object<'_>,
+        to_end: bool,
     ) -> PyResult<Call> {
         let (limit, reverse, keys_only, at, page_bytes) = &options;
         let scan = Scan {
@@ -205,6 +207,7 @@ impl Calls {
             at: optional("at", at, version)?,
             page_bytes: optional("page_bytes", page_bytes, integer)?,
             resume_token: optional("resume", resume, data)?.unwrap_or_default(),
+            to_end,
         };
         self.timed(Kind::ScanPage(scan), timeout)
     }

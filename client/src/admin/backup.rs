@@ -200,7 +200,7 @@ impl BackupAdmin {
         let request = v1::CreateBackupRequest {
             settings: Some(settings.to_wire()),
             // From the client's generator, which a simulation seeds.
-            request: self.admin.driver.watcher.random().to_bits().max(1),
+            request: self.admin.driver.watcher.random_bits().max(1),
             sets_continuous: true,
         };
         let response = self.on_all_nodes(Effect::IdempotentChange, |node: Arc<Pipeline>| {

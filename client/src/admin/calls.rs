@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
 use super::Admin;
-use crate::connection::fault_of;
+use crate::connection::{fault_of, is_connect_error};
 use crate::driver::closed_error;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
@@ -180,6 +180,8 @@ impl Admin {
         call: AnyCall<'_>,
     ) -> Result<AnyResponse, Error> {
         let deadline = Instant::now() + timeout;
+        let checked = self.driver.watcher.check_seeds(deadline).await;
+        checked.map_err(|fault| Error::from_fault(fault, 0, false))?;
         let (mut attempts, mut unresolved, mut refusal) = (0, false, None);
         let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
@@ -298,7 +300,13 @@ impl Admin {
                 pipeline.connection().record_response();
                 Ok(response)
             }
-            Ok(Err(status)) => Err(fault_of(&status, address)),
+            Ok(Err(status)) => {
+                // Later calls then prefer other addresses, such as a tunnel.
+                if is_connect_error(&status) {
+                    pipeline.connection().mark_down();
+                }
+                Err(fault_of(&status, address))
+            }
             Err(_) => {
                 let message = format!("no answer from {address} in time");
                 Err(Fault::new(Reason::OutcomeUnknown, message))

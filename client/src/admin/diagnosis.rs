@@ -119,9 +119,22 @@ impl DiagnosisAdmin {
     #[doc(hidden)]
     pub async fn wire_status(&self, address: &str) -> Result<v1::NodeStatusResponse, Error> {
         let response = self.read(address, |node: Arc<Pipeline>| async move {
-            node.connection().admin().node_status(v1::NodeStatusRequest {}).await
+            node.connection().admin().node_status(v1::NodeStatusRequest::default()).await
         });
         response.await
+    }
+
+    /// Like [`DiagnosisAdmin::wire_status`], but asks through an address that has responded, such as
+    /// a tunnel. A node before 0.6.0 answers with its own status. Not a stable API.
+    #[doc(hidden)]
+    pub async fn relayed_status(&self, node: NodeId) -> Result<v1::NodeStatusResponse, Error> {
+        let (admin, request) = (&self.admin, v1::NodeStatusRequest { node: node.0 });
+        let (mut relays, timeout) = (admin.driver.watcher.proven(), admin.timeout());
+        relays.truncate(1);
+        let call = |relay: Arc<Pipeline>| async move {
+            relay.connection().admin().node_status(request).await
+        };
+        admin.call_in_turn(&relays, timeout, timeout, Effect::Read, call).await
     }
 
     /// Returns a node's shard map as it was sent, or `None` if it has none. Not a stable API.

@@ -49,7 +49,7 @@ impl Admin {
     pub async fn node_report(&self, address: &str) -> Result<NodeReport, Error> {
         let status =
             self.call_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
-                node.connection().admin().node_status(v1::NodeStatusRequest {}).await
+                node.connection().admin().node_status(v1::NodeStatusRequest::default()).await
             });
         Ok(NodeReport::from_wire(status.await?))
     }

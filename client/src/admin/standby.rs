@@ -5,11 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::limits;
 use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 
-use super::{Admin, Effect, INIT_TIMEOUT, Init, Initialized, Layout};
+use super::{Admin, Effect, Init, Initialized, Layout};
 use crate::cluster_header::any_cluster;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
@@ -27,37 +26,9 @@ impl Admin {
         primary: &str,
         hash_seed: u64,
     ) -> Result<Initialized, Error> {
-        self.init_standby_with_layout(init, primary, hash_seed, &Layout::default()).await
-    }
-
-    /// Like `init_standby`, with a layout of the standby's own. Not a stable API.
-    #[doc(hidden)]
-    pub async fn init_standby_with_layout(
-        &self,
-        init: Init,
-        primary: &str,
-        hash_seed: u64,
-        layout: &Layout,
-    ) -> Result<Initialized, Error> {
-        limits::check_shards(init.shards)?;
-        let Init { shards, replicas, nodes } = init;
-        let request = v1::InitRequest {
-            shards,
-            replicas,
-            nodes,
-            closed: true,
-            continues: String::new(),
-            layout: layout.to_wire(),
-            standby_of: primary.to_owned(),
-            hash_seed,
-        };
-        let call = |node: Arc<Pipeline>| {
-            let request = request.clone();
-            async move { node.connection().admin().init(request).await }
-        };
-        let response = self.call_any_within(INIT_TIMEOUT, INIT_TIMEOUT, Effect::Change, call);
-        let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
-        Ok(Initialized { cluster_id, shards, replicas, warnings })
+        let standby_of = primary.to_owned();
+        let further = v1::InitRequest { closed: true, standby_of, hash_seed, ..Default::default() };
+        self.init_with_wire(init, &Layout::default(), further).await
     }
 
     /// Returns the cluster's role, from any node's map. Needs no quorum. Not a stable API.

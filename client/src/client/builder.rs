@@ -102,7 +102,8 @@ impl Builder {
     ///
     /// A seed may be a tunnel or a load balancer. Calls go through it while the addresses that the
     /// nodes advertise are unreachable. All seeds must lead to one cluster, or to a primary and its
-    /// standby: the client uses the primary that answers first, and follows a promotion.
+    /// standby: the client uses the primary, and follows a promotion. While seeds answer for two
+    /// unrelated clusters, a new client fails with [`ErrorKind::InvalidArgument`].
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds = seeds.into_iter().map(|seed| without_scheme(seed.into())).collect();
         self
@@ -304,7 +305,7 @@ impl Builder {
         let attempt_timeout = self.settings.attempt_timeout;
         let mut watcher =
             MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
-        watcher.distance = self.distance;
+        (watcher.distance, watcher.is_seeded) = (self.distance, self.seed.is_some());
         if let Some(cluster) = self.earlier {
             watcher.rejoin(cluster);
         }

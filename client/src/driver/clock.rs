@@ -12,19 +12,23 @@ use tokio::time::{Instant, timeout_at};
 use super::{Driver, closed_error};
 use crate::cache_store::Moment;
 use crate::error::{Error, ErrorKind};
+use crate::session::OpenWrite;
+use crate::topology::ShardId;
 
 /// The state of a client's checks of its clocks.
 pub(super) struct ClockCheck {
     /// When the client began, or last asked a node because of a jump.
     asked: Mutex<Moment>,
+    /// When the client began, or last drew client ids because of a jump.
+    drawn: Mutex<Moment>,
     /// Held while a node is asked, so that concurrent callers share the answer.
     asking: tokio::sync::Mutex<()>,
 }
 
 impl ClockCheck {
     pub(super) fn new(ignores_wall_clock: bool) -> ClockCheck {
-        let asked = Mutex::new(Moment::now(ignores_wall_clock));
-        ClockCheck { asked, asking: tokio::sync::Mutex::new(()) }
+        let [asked, drawn] = [Moment::now(ignores_wall_clock); 2].map(Mutex::new);
+        ClockCheck { asked, drawn, asking: tokio::sync::Mutex::new(()) }
     }
 }
 
@@ -37,6 +41,20 @@ impl Driver {
             self.tasks.stop.run_until_cancelled(asking).await.ok_or_else(closed_error)??;
         }
         Ok(self.watcher.session.cluster_time_ms())
+    }
+
+    /// Opens a write. After a jump it gets a new client id, because the machine may have resumed
+    /// from a snapshot.
+    pub(super) fn open_write(&self, shard: ShardId) -> OpenWrite {
+        if !self.settings.cache.ignores_wall_clock {
+            let mut drawn = self.clock.drawn.lock();
+            let now = Moment::now(false);
+            if now.jump_since(*drawn) > CLOCK_BOUND {
+                *drawn = now;
+                self.watcher.renew_client_ids();
+            }
+        }
+        self.watcher.session.open(shard)
     }
 
     fn has_clock_jumped(&self) -> bool {

@@ -25,6 +25,10 @@ impl RetryLoop<'_> {
     ) -> Result<(), Error> {
         // An expired request id rejects this attempt. Only earlier attempts remain in doubt.
         let id_expired = failed.failure == Failure::RetryWindowPassed;
+        let watcher = &self.driver.watcher;
+        if id_expired && self.write.as_ref().is_some_and(|it| watcher.session.has_ids_of(it)) {
+            watcher.renew_client_ids();
+        }
         if self.is_write && !id_expired && failed.fault.outcome == Outcome::Unknown {
             self.unresolved = true;
         }

@@ -28,8 +28,20 @@ impl MapWatcher {
         let response = self.get_map(&pipeline, have, until).await?;
         match response.delta {
             Some(delta) => self.apply(&delta, &pipeline, until).await,
-            None => self.install(response.map.unwrap_or_default()),
+            None => self.check_and_install(response.map.unwrap_or_default(), until).await,
         }
+    }
+
+    /// Installs a map that may be the first, unless the seeds lead to another cluster too.
+    pub(super) async fn check_and_install(
+        &self,
+        map: ShardMap,
+        until: Instant,
+    ) -> Result<(), Status> {
+        if !map.cluster_id.is_empty() {
+            self.check_seeds(until).await?;
+        }
+        self.install(map)
     }
 
     /// Installs a delta, or else the whole map of the node that sent it.

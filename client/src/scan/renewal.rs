@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Page;
 use crate::driver::Driver;
-use crate::resume::ResumingCall;
+use crate::resume::{Reading, ResumingCall};
 
 /// Time after which a reader that has not waited for a page renews: half of the default history.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -53,6 +53,7 @@ impl Renewal {
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.running.is_none() && self.due.is_some_and(|due| Instant::now() >= due) {
             let mut call = ResumingCall::new(self.driver.clone(), TIMEOUT, self.request.clone());
+            call.reading = Some(Reading::Renewal);
             self.running = Some(Box::pin(async move { drop(call.next().await) }));
         }
         if let Some(running) = &mut self.running {

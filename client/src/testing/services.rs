@@ -388,11 +388,17 @@ impl AdminService for FakeNode {
 
     async fn node_status(
         &self,
-        _: Request<v1::NodeStatusRequest>,
+        request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        let state = self.cluster.state.lock();
+        let mut state = self.cluster.state.lock();
         let map = state.model.wire_map();
-        let node = map.nodes.into_iter().find(|node| node.id == self.id.0);
+        // Like an older node, one below that version ignores the field.
+        let asked = request.get_ref().node;
+        let id = if asked == 0 || map.active_version < 6 { self.id } else { NodeId(asked) };
+        if id != self.id && !(state.model.nodes().contains(&id) && state.links.of(id).is_up) {
+            return Err(Fault::new(Reason::Unreachable, "the node has sent no status").into());
+        }
+        let node = map.nodes.into_iter().find(|node| node.id == id.0);
         let (cluster_id, uptime_ms) = (map.cluster_id, state.model.uptime_ms());
         let status = v1::NodeStatusResponse { node, cluster_id, uptime_ms, ..Default::default() };
         Ok(Response::new(status))

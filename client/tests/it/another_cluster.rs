@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_client::net::{Connecting, Net};
-use coracle_client::testing::FakeCluster;
-use coracle_client::{Client, Consistency, ErrorKind, Outcome};
+use coracle_client::testing::{FakeCluster, Shape};
+use coracle_client::{Builder, Client, Consistency, ErrorKind, Outcome};
 use futures_util::TryStreamExt;
 
 use crate::harness::{N1, N2, N3, shape};
@@ -70,6 +70,58 @@ async fn a_write_that_only_the_other_cluster_could_take_is_not_applied() {
     let rejected = kv.admin().node_status("n3:7400").await.expect_err("wrong cluster");
     assert!(rejected.to_string().contains("another"), "{rejected}");
     assert_eq!(rejected.reason(), Some("WRONG_CLUSTER"));
+}
+
+/// Returns a builder whose third seed leads to `second`, and the clusters.
+fn mixed(second: Shape) -> (Builder, Arc<Moved>) {
+    let (first, second) = (shape(3, 1).start(), second.cluster_id("another").start());
+    let net = Arc::new(Moved { first, second, has_moved: AtomicBool::new(true) });
+    (net.first.client_builder().net(net.clone()), net)
+}
+
+#[tokio::test(start_paused = true)]
+async fn seeds_of_unrelated_clusters_are_refused_until_one_is_gone() {
+    for seed in 0..6 {
+        let (builder, net) = mixed(shape(3, 1));
+        let kv = builder.seed(seed).connect_lazy().expect("a client");
+        let (put, deleted, scanned, admin) = tokio::join!(
+            async { kv.put("a", "1").await.map(drop) },
+            async { kv.delete_range(..).await.map(drop) },
+            async { kv.scan(..).stream().try_next().await.map(drop) },
+            async { kv.admin().map().await.map(drop) },
+        );
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let watched = kv.watch(..).stream().try_next().await.map(drop);
+        for result in [put, deleted, scanned, admin, watched, kv.get("a").await.map(drop)] {
+            let error = result.expect_err("two clusters");
+            assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
+            assert!(error.to_string().contains("n3:7400 to another"), "{error}");
+        }
+        assert_eq!((net.first.requests_seen(), net.second.requests_seen()), (0, 0));
+        net.second.stop(N3);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        kv.put("a", "1").await.expect("one cluster is left");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_or_silent_seed_and_a_predecessor_do_not_count() {
+    for seed in 0..6 {
+        for (second, is_silent, expected) in [
+            (shape(3, 1).before_init(), false, "fake"),
+            (shape(3, 1), true, "fake"),
+            (shape(3, 1).continues("fake"), false, "another"),
+        ] {
+            let (builder, net) = mixed(second);
+            if is_silent {
+                net.second.freeze(N3);
+            }
+            let began = tokio::time::Instant::now();
+            let kv = builder.seed(seed).connect().await.expect(expected);
+            assert_eq!(kv.known_cluster().expect("a map").id(), expected);
+            assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
+        }
+    }
 }
 
 /// A network in which only the address `tunnel:1` leads to a node.

@@ -424,3 +424,21 @@ async fn historical_read_overrides_the_consistency_level() {
     let error = kv.get("a").at(Version(0)).await.expect_err("there is no version 0");
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_by_single_pages_stays_with_one_node() {
+    let cluster = start(3, 4);
+    let kv = cluster.client().await;
+    for number in 0..12 {
+        kv.put(format!("k{number}"), vec![0; 20_000]).await.expect("a put");
+    }
+    cluster.take_requests();
+    let mut token = None;
+    while token.as_ref().is_none_or(|token: &bytes::Bytes| !token.is_empty()) {
+        let scan = kv.scan(..).page_bytes(2).resume(token.unwrap_or_default());
+        let page = scan.page_to_end().try_next().await.expect("a scan").expect("a page");
+        token = Some(if page.is_last { Default::default() } else { page.resume_token });
+    }
+    let nodes: Vec<NodeId> = cluster.take_requests().iter().map(|request| request.node).collect();
+    assert!(nodes.len() >= 12 && nodes.iter().all(|node| *node == nodes[0]), "{nodes:?}");
+}

@@ -1,5 +1,6 @@
 //! Tests write retries after a long idle period, across a merge, and next to a stuck shard.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::testing::{Act, FakeCluster, Hold};
@@ -105,4 +106,37 @@ async fn stuck_shard_does_not_hold_back_other_watermarks() {
     let ids = seen.iter().filter_map(|seen| seen.request_id);
     let clients: std::collections::BTreeSet<u64> = ids.map(|id| id.client).collect();
     assert_eq!(clients.len(), 2, "one client id per shard");
+}
+
+/// Equal seeds imitate two processes that resume from one memory snapshot.
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_client_draws_its_own_id() {
+    let cluster = start(3, 1);
+    let copy = async || cluster.client_builder().seed(7).connect().await.expect("a client");
+    let (first, second) = (copy().await, copy().await);
+    for _ in 0..50 {
+        first.increment("n", 1).await.expect("an increment");
+    }
+    assert_eq!(second.increment("n", 1).await.expect("under a new id").value, 51);
+    assert_eq!(first.increment("n", 1).await.expect("under the old id").value, 52);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_new_writes_change_their_client_id_after_a_reconnect_or_a_jump_of_the_clock() {
+    let cluster = start(1, 1);
+    let builder = Client::builder().seeds(["n1:7400"]).net(Arc::new(cluster.clone()));
+    let (seeded, real) = (cluster.client().await, builder.connect().await.expect("a client"));
+    let ids_of_a_write = async |kv: &Client| -> Vec<u64> {
+        kv.increment("n", 1).await.expect("an increment");
+        cluster.take_requests().iter().filter_map(|it| Some(it.request_id?.client)).collect()
+    };
+    let (first, before_jump) = (ids_of_a_write(&seeded).await, ids_of_a_write(&real).await);
+    // Only the monotonic clock is paused.
+    sleep(Duration::from_secs(600)).await;
+    assert_ne!(ids_of_a_write(&real).await, before_jump);
+    cluster.script(N1, [Act::LoseAnswer, Act::Cut]);
+    assert_eq!(ids_of_a_write(&seeded).await, first.repeat(3));
+    sleep(Duration::from_secs(1)).await;
+    assert_ne!(ids_of_a_write(&seeded).await, first);
+    assert_eq!(seeded.get("n").await.expect("a get").expect("present").value, "5");
 }

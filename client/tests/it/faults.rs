@@ -206,7 +206,7 @@ async fn passed_retry_window_gives_a_resolved_write_a_new_id() {
     let seen = cluster.take_requests();
     let ids: Vec<_> = seen.iter().map(|seen| seen.request_id.expect("a write")).collect();
     assert_eq!(ids.len(), 2);
-    assert!(ids[1].sequence > ids[0].sequence);
+    assert_ne!(ids[1].client, ids[0].client, "a copy of this process may use the old one");
     assert_eq!(ids[1].birth, now_ms);
     assert_eq!(seen[1].lowest_unanswered, ids[1].sequence, "the old id is closed");
 }

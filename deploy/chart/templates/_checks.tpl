@@ -116,6 +116,11 @@
 {{- end -}}
 {{- end -}}
 
+{{/* Is empty unless the release has the policy of rollout-guard.yaml. */}}
+{{- define "coracle.guardsRollouts" -}}
+{{- if and .Values.rolloutGuard (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}yes{{ end -}}
+{{- end -}}
+
 {{/* Compares the values with the running cluster, which `helm template` and Argo CD do not see. */}}
 {{- define "coracle.checkCluster" -}}
 {{- $name := include "coracle.name" . -}}

@@ -9,6 +9,11 @@
 {{ include "coracle.name" . }}-headless
 {{- end -}}
 
+{{/* A CronJob's name has at most 52 characters. */}}
+{{- define "coracle.restoreName" -}}
+{{ include "coracle.name" . | trunc 44 }}-restore
+{{- end -}}
+
 {{/* The domain of the pods' names. */}}
 {{- define "coracle.domain" -}}
 {{ include "coracle.headless" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}

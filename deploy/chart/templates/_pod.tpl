@@ -1,34 +1,81 @@
 {{/*
-The pod. Settings are variables rather than a file, so that they belong to a revision: a pod that
-restarts during a rollout keeps its old ones.
+What all pods share. Takes the context, and a pod with one container, whose lists come first in
+the result.
 */}}
-
 {{- define "coracle.pod" -}}
-{{- $values := .Values -}}
-{{- $image := $values.image -}}
+{{- $root := first . -}}
+{{- $values := $root.Values -}}
+{{- $own := last . | fromYaml -}}
+{{- $container := first $own.spec.containers -}}
+{{- $mounts := $container.volumeMounts | default list -}}
+{{- $volumes := $own.spec.volumes | default list -}}
+{{- $annotations := deepCopy ($values.podAnnotations | default dict) -}}
+{{- if $values.credentials -}}
+  {{- /* A whole directory, because a subPath never sees a renewal. */ -}}
+  {{- $mounts = append $mounts (dict "name" "credentials" "mountPath" "/etc/coracle/credentials" "readOnly" true) -}}
+  {{- $volumes = concat $volumes (include "coracle.credentials" $root | fromYamlArray) -}}
+{{- end -}}
+{{- /* The root is read-only, and commands that read a backup need temporary files. */ -}}
+{{- $hasTmp := false -}}
+{{- range $values.extraVolumeMounts }}{{ if eq (clean .mountPath) "/tmp" }}{{ $hasTmp = true }}{{ end }}{{ end -}}
+{{- if not $hasTmp -}}
+  {{- $mounts = append $mounts (dict "name" "coracle-tmp" "mountPath" "/tmp") -}}
+  {{- $volumes = append $volumes (dict "name" "coracle-tmp" "emptyDir" dict) -}}
+  {{- /* Otherwise the Cluster Autoscaler would never remove the pod's machine. */ -}}
+  {{- $key := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" -}}
+  {{- $_ := set $annotations $key (list (get $annotations $key) "coracle-tmp" | compact | join ",") -}}
+{{- end -}}
 metadata:
-  labels:
-    {{- merge (include "coracle.selector" . | fromYaml) ($values.podLabels | default dict) | toYaml | nindent 4 }}
-  annotations: {{- $values.podAnnotations | default dict | toYaml | nindent 4 }}
+  labels: {{ merge $own.metadata.labels ($values.podLabels | default dict) | toJson }}
+  annotations: {{ toJson $annotations }}
 spec:
-  serviceAccountName: {{ include "coracle.serviceAccount" . | quote }}
+  {{- omit $own.spec "containers" "volumes" | toYaml | nindent 2 }}
+  {{- range $field, $value := pick $values "nodeSelector" "tolerations" "priorityClassName" "imagePullSecrets" }}
+  {{- if $value }}
+  {{ $field }}: {{ toJson $value }}
+  {{- end }}
+  {{- end }}
+  serviceAccountName: {{ include "coracle.serviceAccount" $root | quote }}
   automountServiceAccountToken: false
   enableServiceLinks: false
+  securityContext: {{- include "coracle.podSecurityContext" $root | nindent 4 }}
+  containers:
+    - image: {{ include "coracle.image" $root | quote }}
+      imagePullPolicy: {{ $values.image.pullPolicy }}
+      {{- omit $container "env" "envFrom" "volumeMounts" | toYaml | nindent 6 }}
+      {{- with concat ($container.envFrom | default list) ($values.extraEnvFrom | default list) }}
+      envFrom: {{ toJson . }}
+      {{- end }}
+      env: {{ concat $container.env ($values.extraEnv | default list) | toJson }}
+      # A program that fails says why in `kubectl describe pod`.
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext: {{ $values.securityContext | default dict | toJson }}
+      volumeMounts: {{ concat $mounts ($values.extraVolumeMounts | default list) | toJson }}
+  volumes: {{ concat $volumes ($values.extraVolumes | default list) | toJson }}
+{{- end -}}
+
+{{/*
+A node's pod. Settings are variables rather than a file, so that they belong to a revision: a pod
+that restarts during a rollout keeps its old ones.
+*/}}
+{{- define "coracle.nodePod" -}}
+{{ include "coracle.pod" (list . (include "coracle.nodeFields" .)) }}
+{{- end -}}
+
+{{- define "coracle.nodeFields" -}}
+{{- $values := .Values -}}
+metadata:
+  labels: {{- include "coracle.selector" . | nindent 4 }}
+spec:
   terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds 20 }}
-  securityContext: {{- include "coracle.podSecurityContext" . | nindent 4 }}
-  {{- include "coracle.scheduling" . | nindent 2 }}
+  {{- include "coracle.spreading" . | nindent 2 }}
   containers:
     - name: coracle
-      image: {{ include "coracle.image" . | quote }}
-      imagePullPolicy: {{ $image.pullPolicy }}
       args: [server]
       envFrom:
         - configMapRef:
             name: {{ include "coracle.name" . }}-cluster
-        {{- with $values.extraEnvFrom }}{{ toYaml . | nindent 8 }}{{ end }}
-      env:
-        {{- include "coracle.env" . | nindent 8 }}
-        {{- with $values.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
+      env: {{- include "coracle.env" . | nindent 8 }}
       ports:
         - {name: grpc, containerPort: 7400}
         - {name: peer, containerPort: 7500}
@@ -45,28 +92,43 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 2
         failureThreshold: 3
-      # A node that refuses its settings says why in `kubectl describe pod`.
-      terminationMessagePolicy: FallbackToLogsOnError
-      resources: {{- $values.resources | default dict | toYaml | nindent 8 }}
-      securityContext: {{- $values.securityContext | default dict | toYaml | nindent 8 }}
+      resources: {{ $values.resources | default dict | toJson }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/coracle}
-        {{- if $values.credentials }}
-        # A whole directory, because a subPath never sees a renewal.
-        - {name: credentials, mountPath: /etc/coracle/credentials, readOnly: true}
-        {{- end }}
-        {{- if ($values.encryption).secret }}
+  {{- with ($values.encryption).secret }}
         - {name: storage-keys, mountPath: /etc/coracle/storage-keys, readOnly: true}
-        {{- end }}
-        {{- with $values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
-  {{- if or $values.credentials ($values.encryption).secret $values.extraVolumes }}
   volumes:
-    {{- if $values.credentials }}{{ include "coracle.credentials" . | nindent 4 }}{{ end }}
-    {{- with ($values.encryption).secret }}
     - {name: storage-keys, secret: {secretName: {{ quote . }}, defaultMode: 288}}
-    {{- end }}
-    {{- with $values.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- end }}
+{{- end -}}
+
+{{/*
+The pod of a command. Takes the context, a name, a restart policy, the arguments and the resources.
+Its name label differs from the nodes', so that the Services and the disruption budget ignore it.
+*/}}
+{{- define "coracle.commandPod" -}}
+{{ include "coracle.pod" (list (first .) (include "coracle.commandFields" .)) | fromYaml | toYaml }}
+{{- end -}}
+
+{{- define "coracle.commandFields" -}}
+{{- $root := first . -}}
+metadata:
+  labels:
+    app.kubernetes.io/name: coracle-{{ index . 1 }}
+    app.kubernetes.io/instance: {{ quote $root.Release.Name }}
+spec:
+  restartPolicy: {{ index . 2 }}
+  containers:
+    - name: {{ index . 1 }}
+      args: {{ index . 3 | toJson }}
+      resources: {{ index . 4 | default dict | toJson }}
+      env:
+        - name: CORACLE_ENDPOINTS
+          value: "{{ include "coracle.name" $root }}.{{ $root.Release.Namespace }}.svc:{{ int $root.Values.service.port }}"
+        {{- if $root.Values.credentials }}
+        - name: CORACLE_CREDENTIALS
+          value: {{ include "coracle.credentialsPath" $root }}
+        {{- end }}
 {{- end -}}
 
 {{- define "coracle.image" -}}
@@ -95,7 +157,7 @@ spec:
 
 {{/* Differs between two pods if a rollout would replace one by the other. */}}
 {{- define "coracle.podChecksum" -}}
-{{ include "coracle.pod" . | fromYaml | toJson | sha256sum }}
+{{ include "coracle.nodePod" . | fromYaml | toJson | sha256sum }}
 {{- end -}}
 
 {{- define "coracle.env" -}}
@@ -186,7 +248,7 @@ spec:
             {{- end }}
 {{- end -}}
 
-{{- define "coracle.scheduling" -}}
+{{- define "coracle.spreading" -}}
 {{- $pods := dict "matchLabels" (include "coracle.selector" . | fromYaml) -}}
 {{- $machines := dict "labelSelector" $pods "topologyKey" "kubernetes.io/hostname" -}}
 {{- $apart := dict "requiredDuringSchedulingIgnoredDuringExecution" (list $machines) -}}
@@ -197,9 +259,6 @@ spec:
 {{- $affinity := deepCopy (.Values.affinity | default dict) -}}
 {{- $_ := set $affinity "podAntiAffinity" ($affinity.podAntiAffinity | default $apart) -}}
 {{- $zones := dict "labelSelector" $pods "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" -}}
-{{- $fields := dict "affinity" $affinity "topologySpreadConstraints" (.Values.topologySpreadConstraints | default (list $zones)) -}}
-{{- range $name, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" "imagePullSecrets" -}}
-{{- if $value }}{{ $_ := set $fields $name $value }}{{ end -}}
-{{- end -}}
-{{- toYaml $fields -}}
+affinity: {{ toJson $affinity }}
+topologySpreadConstraints: {{ .Values.topologySpreadConstraints | default (list $zones) | toJson }}
 {{- end -}}

@@ -1,6 +1,6 @@
 {{- include "coracle.checkValues" . -}}
 {{- include "coracle.checkCluster" . -}}
-{{- $pod := include "coracle.pod" . | fromYaml -}}
+{{- $pod := include "coracle.nodePod" . | fromYaml -}}
 {{- $_ := set $pod.metadata.annotations "checksum/pod" (include "coracle.podChecksum" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -8,6 +8,9 @@ metadata:
   {{- include "coracle.metadata" (list . (include "coracle.name" .)) | nindent 2 }}
   annotations:
     checksum/persistence: {{ include "coracle.persistenceChecksum" . | quote }}
+    {{- if include "coracle.guardsRollouts" . }}
+    coracle/rollout-guard: "true"
+    {{- end }}
 spec:
   replicas: {{ include "coracle.replicas" . }}
   {{- if eq (.Values.persistence.whenScaled | default "") "Delete" }}

@@ -12,3 +12,4 @@ pub mod export;
 pub mod agreement;
 pub mod situation;
 pub mod workload;
+pub mod epilogue;

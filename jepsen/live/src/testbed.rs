@@ -22,7 +22,7 @@
 //!     let load = CheckedLoad::start(testbed.cluster.client(), LoadShape::LIGHT).await?;
 //!     let steps = steps(&mut testbed, &load).await;
 //!     testbed.stop_load(load).await;
-//!     Ok(testbed.finish(steps))
+//!     Ok(testbed.finish(steps).await)
 //! });
 //! ```
 
@@ -42,12 +42,14 @@ mod checked_report;
 pub mod checked_load;
 pub mod servers;
 pub(crate) mod driver;
+mod epilogue;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::{Client, Credentials, ShardId};
+use coracle_jepsen_check::epilogue::is_wanted;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::operator::Operator;
@@ -77,6 +79,8 @@ pub struct Testbed<Extras = ()> {
     pub extras: Extras,
     /// The nodes' namespaces, disks and clocks, if they have any.
     pub(crate) machines: Machines,
+    /// Whether the epilogue runs. A scenario that must omit it clears this, and says why.
+    pub(crate) has_epilogue: bool,
     violations: Vec<String>,
     began: Instant,
 }
@@ -145,11 +149,13 @@ impl<Extras> Testbed<Extras> {
         setup.program.get_or_insert_with(|| operator.program.clone());
         setup.dir = Some(operator.root.clone());
         setup.credentials = operator.credentials.clone().map(Credentials::file);
+        setup.allow_epilogue(&operator.root);
         operator.variables.extend(setup.variables.iter().cloned());
         let cluster = Cluster::start_with(setup).await?;
         operator.endpoints = cluster.addresses();
         let machines = Machines::new(&operator);
-        Ok(Testbed { cluster, operator, extras, machines, violations: Vec::new(), began })
+        let (has_epilogue, violations) = (is_wanted(), Vec::new());
+        Ok(Testbed { cluster, operator, extras, machines, has_epilogue, violations, began })
     }
 
     /// Starts a cluster like [`Testbed::start`], with one node on each of the machines.
@@ -174,9 +180,12 @@ impl<Extras> Testbed<Extras> {
         Ok(self.cluster.add_with_env(self.machines.add(hardware)?))
     }
 
-    /// Prints all violations, and returns whether there are none. The error that ended the `steps`
-    /// and an unexpected exit of a node count too.
-    pub fn finish(mut self, steps: Result<(), String>) -> bool {
+    /// Runs the epilogue if all is well so far. Prints all violations, and returns whether there are
+    /// none. The error that ended the `steps` and an unexpected exit of a node count too.
+    pub async fn finish(mut self, mut steps: Result<(), String>) -> bool {
+        if steps.is_ok() && self.cluster.unexpected_exit().is_none() {
+            steps = self.run_epilogue().await;
+        }
         self.violations.extend(steps.err());
         self.violations.extend(self.cluster.unexpected_exit());
         self.violations.iter().for_each(|line| println!("WRONG: {line}"));

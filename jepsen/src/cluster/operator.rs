@@ -70,7 +70,7 @@ struct Connections(SimNet, String);
 impl<'a> Operator<'a> {
     pub(crate) fn new(cluster: &'a SimCluster, seed: u64, trace: &'a Trace) -> Operator<'a> {
         let (parser, rng) = (RefCell::new(args::command()), RefCell::new(rng::of(seed, HOST)));
-        Operator { cluster, trace, clock: SimClock::new(0, 0), parser, rng }
+        Operator { cluster, trace, clock: cluster.exact_clock.clone(), parser, rng }
     }
 
     /// Runs a command to its end.

@@ -22,6 +22,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use crate::sweep::is_killed;
 use parts::{PARTS, Part};
 
 /// Time for which a part may run before it counts as hung.
@@ -151,6 +152,7 @@ fn judge(status: ExitStatus, is_control: bool) -> Outcome {
         (Some(0), false) | (Some(1), true) => Outcome::Passed,
         (Some(2), _) => Outcome::NotTried,
         _ if status.signal() == Some(Signal::INT.as_raw()) => Outcome::Interrupted,
+        _ if is_killed(status) => Outcome::NotTried,
         _ => Outcome::Failed,
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn settings(drawn: Settings) -> Settings {
     Settings { nodes: MACHINES, raft_ms: RAFT_MS, ..drawn }
 }
 
-/// Runs the steps of a seed, up to the first violation.
+/// Runs the steps of a seed, up to the first violation. Leaves only the primary running.
 pub(crate) async fn run(cluster: &SimCluster, seed: u64, trace: &Trace) -> Outcome {
     // Commands cannot move between threads, and followers run in the background.
     let steps = async {
@@ -119,6 +119,8 @@ pub(crate) async fn run(cluster: &SimCluster, seed: u64, trace: &Trace) -> Outco
             Err(why) => return Outcome { violation: Some(why), ..Outcome::default() },
         };
         let violation = tell(&mut story, seed).await.err();
+        let others = (0..cluster.len()).filter(|at| !story.primary.machines.contains(at));
+        story.sites.crash(&Vec::from_iter(others));
         Outcome { violation, counts: story.counts.take(), acknowledged: story.writes.count() }
     };
     LocalSet::new().run_until(Box::pin(steps)).await

@@ -92,21 +92,35 @@ pub async fn probe(cluster: &SimCluster, extent: Extent, mut rng: SeededRng) {
                 if only.is_some() || rng.one_in(ASKED_ONE_IN) || leads && must_refuse() {
                     busy.insert(replica);
                     let as_scan = extent.versions && leads && shard != 0 && rng.one_in(3);
-                    reads.push(read(observer, group, as_scan).map(move |_| replica).boxed_local());
+                    let scanned = as_scan.then(|| highest_clock(cluster, &group));
+                    reads.push(read(observer, group, scanned).map(move |_| replica).boxed_local());
                 }
             }
         }
     }
 }
 
-/// Reads like a get, or has the leader choose a version as for a scan. The rules are the same.
-async fn read(observer: &Observer, group: Arc<Group>, as_scan: bool) -> Option<()> {
+/// Returns the highest version that any running replica of a group has applied.
+fn highest_clock(cluster: &SimCluster, group: &Group) -> u64 {
+    let hosts = (0..cluster.len()).filter_map(|at| cluster.node(at)?.host());
+    let replicas = hosts.flat_map(|host| host.groups()).filter(|it| it.shard() == group.shard());
+    replicas.map(|it| it.clock()).max().unwrap_or(0)
+}
+
+/// Reads like a get, or has the leader choose a version as for a scan, which must reach `scanned`.
+/// The other rules are the same.
+async fn read(observer: &Observer, group: Arc<Group>, scanned: Option<u64>) -> Option<()> {
     let (replica, before) = (group.replica().0, group.status());
     let start = observer.begin_read(group.shard().0)?;
     let deadline = Instant::now() + TIMEOUT;
-    let index = match as_scan {
-        true => timeout_at(deadline, group.fix_version_from(group.clock())).await.ok()?.ok()?.index,
-        false => group.read_cached_first(deadline, |view| view.position.index).await.ok()?,
+    let index = match scanned {
+        Some(applied) => {
+            let chosen = timeout_at(deadline, group.fix_version_from(group.clock()));
+            let fixed = chosen.await.ok()?.ok()?;
+            observer.check_scan(applied, fixed.version);
+            fixed.index
+        }
+        None => group.read_cached_first(deadline, |view| view.position.index).await.ok()?,
     };
     observer.check_read_index(start, replica, index);
     // After any change, it may have served the read as a follower, or with other voters.

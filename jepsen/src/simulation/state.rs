@@ -130,13 +130,16 @@ impl Run {
         }
     }
 
-    /// Reads from the replicas for the observer, until it is dropped. A run that promises progress
-    /// gets only reads on leaders.
+    /// Reads from the replicas for the observer, until it is dropped.
     pub(super) async fn probe_reads(&self) {
+        reads::probe(&self.cluster, self.read_extent(), rng::of(self.seed, "probes")).await;
+    }
+
+    /// Returns which further reads the run allows. One that promises progress gets none.
+    pub(super) fn read_extent(&self) -> reads::Extent {
         let versions = self.mix.0.iter().any(|fault| !fault.is_work());
         let followers = versions && draw::reads_on_followers(self.seed);
-        let extent = reads::Extent { followers, versions };
-        reads::probe(&self.cluster, extent, rng::of(self.seed, "probes")).await;
+        reads::Extent { followers, versions }
     }
 
     /// Creates a client of the register workload.

@@ -119,6 +119,59 @@ mod long {
     use super::*;
 
     #[test]
+    fn returning_node_is_rebuilt_if_that_makes_room_and_the_others_have_a_quorum() {
+        run(3, async |cluster| {
+            for at in 0..3 {
+                cluster.boot(at).await.expect("the node starts");
+            }
+            let client = cluster.client("operator").connect_lazy().expect("a client");
+            let made = client.admin().init(Init { shards: 1, replicas: 3, nodes: 3 }).await;
+            made.expect("a cluster of three");
+            let fill = async |keys: std::ops::Range<u32>| {
+                for key in keys {
+                    client.put(format!("k{key}"), vec![7; 512 << 10]).await.expect("a put");
+                }
+                sleep(5 * SECOND).await;
+            };
+            let group = |at| host(cluster, at).group(ShardId(1));
+            // Above half of the reserve, a copy may fit alone, but not beside another.
+            fill(0..80).await;
+            let old = group(2).expect("a replica").replica();
+            cluster.stop(2, 10 * SECOND).await;
+            fill(80..104).await;
+            let files = cluster.files(2);
+            let leave_free = |mib: u64| files.set_capacity(files.used_bytes() + (mib << 20));
+            // The shard has grown by 12 MiB, and the reserve is 64 MiB.
+            leave_free(56);
+            cluster.boot(2).await.expect("the node starts");
+            sleep(25 * SECOND).await;
+            assert_eq!(group(2).map(|group| group.replica()), Some(old), "a new one would not fit");
+            let warnings = cluster.node(2).expect("it runs").status().warnings;
+            let says_so =
+                warnings.iter().any(|it| it.name == "waiting_for_space" && it.shards == [1]);
+            assert!(says_so, "{warnings:?}");
+
+            let follower = usize::from(group(0).expect("a replica").leads());
+            cluster.crash(follower, Down::Process, Loss::Nothing);
+            sleep(6 * SECOND).await;
+            leave_free(80);
+            sleep(25 * SECOND).await;
+            assert_eq!(
+                group(2).map(|group| group.replica()),
+                Some(old),
+                "the others lack a quorum"
+            );
+
+            cluster.boot(follower).await.expect("the node restarts");
+            let votes =
+                |it: Arc<Group>| it.replica() != old && it.status().state == RaftRole::Follower;
+            until("a new replica votes", || group(2).is_some_and(votes)).await;
+            cluster.crash(follower, Down::Process, Loss::Nothing);
+            client.put("k", "v").await.expect("the new replica completes the quorum");
+        });
+    }
+
+    #[test]
     fn new_node_below_its_reserve_gets_no_replica() {
         run(4, async |cluster| {
             for at in 0..3 {

@@ -132,6 +132,26 @@ fn a_seed_that_cannot_start_is_no_finding() {
     }
 }
 
+#[test]
+fn a_seed_that_is_killed_is_no_finding() {
+    // The kernel kills a process at this limit, which only the seed reaches.
+    let script = "ulimit -t 1 && exec \"$0\" sim --seeds 1 --seconds 1000";
+    let args = ["-c", script, env!("CARGO_BIN_EXE_coracle-jepsen")];
+    let output = Command::new("sh").args(args).output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{}", text(&output));
+    assert!(text(&output).contains("seed 1 was killed from outside"), "{}", text(&output));
+}
+
+#[test]
+fn a_closed_output_ends_the_harness_quietly() {
+    for args in ["mutants --list", "sim --seed 1 --trace"] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-jepsen"));
+        let output = command.args(args.split(' ')).stdout(closed).output().unwrap();
+        assert_eq!((output.status.code(), text(&output)), (Some(2), String::new()), "{args}");
+    }
+}
+
 /// Runs one small seed with a disaster, and asserts its exit code and a part of its output.
 fn expect_of_disaster(disaster: &str, more: &[&str], code: i32, expected: &str) {
     let small = ["--seed", "1", "--shards", "2", "--clients", "1", "--trace"];

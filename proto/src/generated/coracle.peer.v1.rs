@@ -1033,6 +1033,22 @@ pub struct NodeReport {
     /// Absent if no replica is busy, and up to release 0.3.
     #[prost(message, optional, tag = "20")]
     pub work: ::core::option::Option<NodeWork>,
+    /// The replicas that cannot catch up for lack of disk space. Empty up to release 0.5.
+    #[prost(message, repeated, tag = "21")]
+    pub stuck: ::prost::alloc::vec::Vec<StuckReplica>,
+}
+/// A replica that needs a snapshot which does not fit beside its store.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StuckReplica {
+    /// The replica.
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// Free space above the reserve that a new replica would need.
+    #[prost(uint64, tag = "2")]
+    pub needed_bytes: u64,
+    /// Bytes that its removal would free.
+    #[prost(uint64, tag = "3")]
+    pub freed_bytes: u64,
 }
 /// The recent work of a node that has busy replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]

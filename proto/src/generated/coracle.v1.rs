@@ -817,6 +817,13 @@ pub struct PinVersionRequest {
     /// current time.
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
+    /// With until_ms 0: the process that serves the scans. The request then replaces its last one for
+    /// this keyspace. Releases before 0.6.0 neither set nor read this and the next field.
+    #[prost(uint64, tag = "5")]
+    pub holder: u64,
+    /// How long the holder's scans need the version, instead of five minutes; 0 if they have ended.
+    #[prost(uint64, tag = "6")]
+    pub keep_ms: u64,
 }
 /// See PinVersionRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5053,6 +5060,9 @@ pub struct InitRequest {
     /// The layout of the ring `default`, instead of `replicas`. Every node must know active version 4.
     #[prost(message, optional, tag = "8")]
     pub layout: ::core::option::Option<LayoutOptions>,
+    /// Whether to form the cluster although another one claims some of its nodes.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
 }
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5072,7 +5082,12 @@ pub struct InitResponse {
 }
 /// See AdminService.NodeStatus.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeStatusRequest {}
+pub struct NodeStatusRequest {
+    /// A member to ask over the peer transport, for callers that cannot reach it; 0 means this node.
+    /// Nodes before 0.6.0 ignore this, so check the id in the response.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+}
 /// One replica on the answering node.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupStatus {
@@ -5382,6 +5397,25 @@ pub struct NodeStatusResponse {
     /// Id of the key in storage.keys that its data directory needs; empty if that is not encrypted.
     #[prost(string, tag = "16")]
     pub storage_key_id: ::prost::alloc::string::String,
+    /// Set while the node belongs to no cluster, but is in contact with one. Absent up to release 0.5.
+    #[prost(message, optional, tag = "17")]
+    pub claim: ::core::option::Option<Claim>,
+}
+/// A cluster that dials an empty node, or that the node's seeds lead to.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Claim {
+    /// The cluster.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// Client address of one of its members.
+    #[prost(string, tag = "2")]
+    pub member_address: ::prost::alloc::string::String,
+    /// Peer address of the empty node.
+    #[prost(string, tag = "3")]
+    pub peer_address: ::prost::alloc::string::String,
+    /// Whether the node asks to join that cluster. Otherwise it waits for `coracle node add`.
+    #[prost(bool, tag = "4")]
+    pub is_joining: bool,
 }
 /// A node's version and its recent measurements. Recent means within about 30 seconds.
 #[derive(Clone, PartialEq, ::prost::Message)]

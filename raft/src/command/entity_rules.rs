@@ -31,8 +31,8 @@ pub struct EntityRules {
 
 impl EntityRules {
     /// Returns the rules of all keyspaces in a shard map. The controller must read the map *after*
-    /// the epoch that it plans for, so that it includes every keyspace that may have out-of-range
-    /// keys.
+    /// the epoch that it plans for, so that it includes every keyspace in which earlier splits may
+    /// have left out-of-range keys.
     pub fn of(map: &ShardMap) -> EntityRules {
         let user_keyspaces = map.keyspaces().filter(|keyspace| keyspace.id != SYSTEM_KEYSPACE);
         let keyspaces = user_keyspaces.map(|keyspace| (keyspace.id.0, keyspace.rule)).collect();

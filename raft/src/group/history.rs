@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coracle_storage::state::OldVersions;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -152,6 +153,14 @@ impl Group {
         let state = self.state.clone();
         let bytes = blocking(&*self.context.exec, move || state.keyspace_bytes(keyspace)).await;
         bytes.ok().and_then(Result::ok).unwrap_or(0)
+    }
+
+    /// Estimates what this replica would free if a keyspace's GC threshold rose from one version to
+    /// another. Finds nothing while the store is closed or being replaced.
+    pub async fn old_versions(&self, keyspace: u32, between: (u64, u64)) -> OldVersions {
+        let state = self.state.clone();
+        let old = blocking(&*self.context.exec, move || state.old_versions(keyspace, between));
+        old.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Runs a job on the replica's state, on a background thread.

@@ -11,10 +11,16 @@ use super::Group;
 use super::install_state::{Install, InstallResult};
 use crate::network::message::PeerResponse;
 use crate::room::SnapshotRoom;
+use crate::space_wait::SpaceWatch;
 use crate::types::Vote;
 
 impl Group {
-    pub(super) fn snapshot_room(&self) -> SnapshotRoom {
+    /// Returns the record of this replica's wait for disk space.
+    pub(crate) fn space(&self) -> &SpaceWatch {
+        &self.snapshots.space
+    }
+
+    pub(crate) fn snapshot_room(&self) -> SnapshotRoom {
         let reserve_bytes = self.context.reserve_bytes.load(Ordering::Relaxed);
         // Until its cleanup, the half of a split frees nothing: the other half links its files.
         let store_bytes = if self.needs_cleanup() { 0 } else { self.state.store_bytes() };

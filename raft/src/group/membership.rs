@@ -355,6 +355,7 @@ pub(super) fn not_proposed(error: GroupError) -> ChangeError {
     match error {
         GroupError::NotLeader { leader } => ChangeError::NotLeader { leader },
         GroupError::Stopped => ChangeError::NotLeader { leader: None },
+        GroupError::TooLarge { .. } => ChangeError::Refused(error.to_string()),
         other => ChangeError::Unavailable(other.to_string()),
     }
 }

@@ -96,6 +96,7 @@ async fn start_core_unboxed(
             observer: context.observer.clone(),
             replica: spec.replica,
             local_groups: context.local_groups.clone(),
+            space: networks.snapshots.space.clone(),
             stop: stop.clone(),
         });
         let machine = machine.reading_from(log.clone());

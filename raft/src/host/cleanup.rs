@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::Host;
 use crate::group::Group;
 use crate::job::{background, blocking};
+use crate::space_wait::Work;
 use crate::state_machine::{Compacted, clean_family};
 
 /// Interval between checks for a replica that needs cleanup.
@@ -52,8 +53,6 @@ struct Pending {
     /// The earliest time of the next attempt, if one has failed.
     retry_at: Option<Instant>,
     waits_for_space: bool,
-    /// Whether it has a keyspace without a known entity rule. The next split or merge supplies it.
-    lacks_rules: bool,
 }
 
 impl Host {
@@ -71,15 +70,9 @@ impl Host {
             pending.retain(|key, _| keys.contains(key));
             let now = Instant::now();
             groups.retain(|(key, _)| {
-                let new = Pending {
-                    since: now,
-                    retry_at: None,
-                    waits_for_space: false,
-                    lacks_rules: false,
-                };
+                let new = Pending { since: now, retry_at: None, waits_for_space: false };
                 let pending = pending.entry(*key).or_insert(new);
-                let may_retry = pending.waits_for_space || pending.retry_at <= Some(now);
-                !pending.lacks_rules && may_retry
+                pending.waits_for_space || pending.retry_at <= Some(now)
             });
             // Merges wait for cleanup, so their replicas go first. Those that have failed go last.
             groups.sort_by_key(|(key @ (.., merge), _)| (merge.is_none(), pending[key].retry_at));
@@ -136,17 +129,13 @@ impl Host {
 impl Pending {
     /// Logs the outcome of an attempt, and schedules the next.
     fn record(&mut self, group: &Group, outcome: io::Result<bool>) {
-        let (shard, has_waited) = (group.shard(), std::mem::take(&mut self.waits_for_space));
+        let shard = group.shard();
+        self.waits_for_space = false;
         match outcome {
-            Ok(all) => {
-                self.lacks_rules = !all;
-                tracing::info!(%shard, all, "dropped out-of-range keys");
-            }
+            Ok(all) => tracing::info!(%shard, all, "dropped out-of-range keys"),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 (self.retry_at, self.waits_for_space) = (Some(Instant::now() + SPACE_POLL), true);
-                if !has_waited {
-                    tracing::warn!(%shard, %error, "cleanup of out-of-range keys postponed");
-                }
+                group.space().note(Work::Cleanup, error);
             }
             // The replica has another key now, under which it starts again.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

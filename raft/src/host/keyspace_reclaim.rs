@@ -1,4 +1,4 @@
-//! Frees the space of a keyspace's deleted keys on request, as soon as they have left the history.
+//! Frees the space of a keyspace's old values on request, as soon as they have left the history.
 //!
 //! The periodic scans of `garbage` are too slow for a keyspace that waits to get below its quota:
 //! they skip ranges with little garbage, and an idle group's clock advances only every ten minutes.
@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::state::SweepMode;
+use coracle_proto::shard_map::META_SHARD;
+use coracle_storage::state::{SweepMode, key};
 use tokio::time::Instant;
 
 use super::Host;
@@ -16,18 +17,20 @@ use super::forgetting::{STEP_PAUSE, merges};
 use crate::error::GroupError;
 use crate::group::Group;
 
-/// Lag of a group's clock above which its leader advances it, so that deletes leave the history.
+/// Lag of a group's clock above which its leader advances it, so that values leave the history.
 const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
+/// Divisor of a keyspace's bytes from which expired and replaced values justify reading them all.
+const DEAD_DIVISOR: u64 = 100;
 /// Interval between checks for ranges that scans have reported.
 const DEAD_RANGES_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Host {
-    /// Asks for the keyspace's deleted keys to be compacted in all local replicas, and returns at
+    /// Asks for the keyspace's old values to be compacted in all local replicas, and returns at
     /// once. Call it on every node about once a minute for as long as the space is needed: only
-    /// deletes that have left the history are reclaimed, and only leaders advance it.
+    /// values that have left the history are reclaimed, and only leaders advance it.
     ///
     /// The first calls after a store opens read the whole keyspace twice, because earlier deletes
-    /// are unknown. Later ones do nothing unless keys were deleted.
+    /// are unknown. Later ones only sample it, unless keys were deleted or the sample finds enough.
     pub fn reclaim_keyspace(self: &Arc<Self>, keyspace: u32) {
         let was_idle = {
             let mut queued = self.keyspaces_to_reclaim.lock();
@@ -50,24 +53,19 @@ impl Host {
             };
             let started = Instant::now();
             for keyspace in keyspaces {
-                self.reclaim_deletes(keyspace).await;
+                self.reclaim_old_values(keyspace).await;
             }
             // Continuous deletes get the disk for at most half of the time.
             tokio::time::sleep(started.elapsed()).await;
         }
     }
 
-    async fn reclaim_deletes(&self, keyspace: u32) {
-        let mut with_deletes = Vec::new();
-        for group in self.groups() {
-            let tracked = group.with_state(move |state| state.track_deletes(keyspace)).await;
-            if matches!(tracked, Ok(true)) && !merges(&group) {
-                with_deletes.push(group);
-            }
-        }
-        self.advance_clocks(&with_deletes, CLOCK_LAG_MAX).await;
-        for group in with_deletes {
-            if let Err(error) = self.sweep_deletes(&group, keyspace).await {
+    async fn reclaim_old_values(&self, keyspace: u32) {
+        let mut groups = self.groups();
+        groups.retain(|group| group.shard() != META_SHARD && !merges(group));
+        self.advance_clocks(&groups, CLOCK_LAG_MAX).await;
+        for group in groups {
+            if let Err(error) = self.sweep_old_values(&group, keyspace).await {
                 tracing::info!(shard = %group.shard(), keyspace, %error, "reclaim postponed");
                 // This fails only if the store is closed, and then nothing is tracked.
                 let _ = group.with_state(move |state| state.untrack_deletes(keyspace)).await;
@@ -75,10 +73,20 @@ impl Host {
         }
     }
 
-    async fn sweep_deletes(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
-        let due = group.with_state(move |state| state.take_due_deletes(keyspace)).await?;
-        let Some(range) = due else { return Ok(()) };
-        self.sweep_range(group, range).await
+    /// Deletes are known exactly. Values that have expired or were replaced leave no such trace.
+    async fn sweep_old_values(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
+        group.with_state(move |state| state.track_deletes(keyspace)).await?;
+        if let Some(range) = group.with_state(move |state| state.take_due_deletes(keyspace)).await?
+        {
+            self.sweep_range(group, range).await?;
+        }
+        let old = group.old_versions(keyspace, (0, group.threshold(keyspace))).await;
+        if old.values.iter().map(|(_, bytes)| bytes).sum::<u64>()
+            > old.keyspace_bytes / DEAD_DIVISOR
+        {
+            self.sweep_range(group, key::data_range(keyspace, b"", None)).await?;
+        }
+        Ok(())
     }
 
     /// Sweeps the ranges of [`Group::report_dead_keys`]. Never returns.

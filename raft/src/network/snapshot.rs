@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::types::{SnapshotMeta, TypeConfig, Vote};
+use crate::space_wait::SpaceWatch;
+use crate::types::{ShardId, SnapshotMeta, TypeConfig, Vote};
 
 /// Timeout of a chunk from its arrival, which takes one write. The chunk is then resent, because
 /// the disk may just be slow.
@@ -157,6 +158,7 @@ pub(crate) struct Snapshots {
     fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     slots: Arc<SnapshotSlots>,
+    pub(crate) space: Arc<SpaceWatch>,
     /// The store's directory. Each incoming snapshot gets its own sibling directory, so it cannot
     /// disturb one awaiting installation.
     store_path: PathBuf,
@@ -199,6 +201,7 @@ impl Snapshots {
         fs: Arc<dyn Fs>,
         exec: Arc<dyn Exec>,
         slots: Arc<SnapshotSlots>,
+        shard: ShardId,
         store_path: &Path,
         first_transfer: u64,
     ) -> Self {
@@ -206,6 +209,7 @@ impl Snapshots {
             fs,
             exec,
             slots,
+            space: Arc::new(SpaceWatch::new(shard)),
             store_path: store_path.to_owned(),
             next_incoming: AtomicU64::new(0),
             next_transfer: AtomicU64::new(first_transfer),

@@ -56,7 +56,14 @@ fn client(round_trip: Duration, lease: Duration, heartbeat: bool) -> (Network, A
     let factory = NetworkFactory {
         shard: VOTER.shard,
         transport: follower.clone(),
-        snapshots: Arc::new(Snapshots::new(fs, exec, Arc::default(), Path::new("/shards/1"), 0)),
+        snapshots: Arc::new(Snapshots::new(
+            fs,
+            exec,
+            Arc::default(),
+            VOTER.shard,
+            Path::new("/shards/1"),
+            0,
+        )),
         sessions: Arc::default(),
         timing,
         notices: Arc::new(CommitNotices::new(DELAY)),

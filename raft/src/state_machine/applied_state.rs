@@ -444,6 +444,9 @@ impl AppliedState {
             *self.0.arc_bytes.lock() = Some(self.bytes_of_part(&group));
             current.clean_epoch = None;
         }
+        if splits || group.merge.merging.is_some() {
+            current.provisional_epoch = None;
+        }
         let ends_a_merge = current.group.merge.merging.is_some() && group.merge.merging.is_none();
         let wakes_waiters = !current.group.locks().is_same(group.locks())
             || current.group.descriptor != group.descriptor

@@ -27,7 +27,7 @@ impl AppliedState {
     }
 
     fn estimate(&self) -> Option<u64> {
-        let is_clean = self.0.summary.read().clean_epoch.is_some();
+        let is_clean = self.0.summary.read().is_cleaned();
         self.0.arc_bytes.lock().filter(|_| !is_clean)
     }
 

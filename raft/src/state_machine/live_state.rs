@@ -26,6 +26,10 @@ pub(super) struct LiveState {
     pub(super) durable: DurableProgress,
     /// The epoch at which this store had no out-of-range keys. Not replicated.
     pub(super) clean_epoch: Option<u64>,
+    /// The epoch of a cleanup that had to spare a keyspace without a known entity rule. Sizes and
+    /// balancing take it for `clean_epoch`, because few writes can precede a split that lacks their
+    /// rule. A merge would revive even those, so its announcement resets this. Not stored.
+    pub(super) provisional_epoch: Option<u64>,
     /// The batches retained for a prepared child store.
     pub(super) backlog: Option<ChildBacklog>,
 }
@@ -48,6 +52,7 @@ pub(super) struct Summary {
     /// Expires when the store is closed.
     pub(super) open_marker: Weak<()>,
     pub(super) clean_epoch: Option<u64>,
+    pub(super) provisional_epoch: Option<u64>,
     pub(super) has_rules: bool,
     pub(super) merge: MergeState,
     pub(super) durable: DurableProgress,
@@ -60,6 +65,13 @@ pub(super) struct DurableProgress {
     pub(super) frozen: Option<(u64, u64)>,
     pub(super) absorbed: Option<u64>,
     pub(super) clean_epoch: Option<u64>,
+}
+
+impl Summary {
+    /// Returns whether a cleanup has dropped all out-of-range keys that it can identify.
+    pub(super) fn is_cleaned(&self) -> bool {
+        self.clean_epoch.or(self.provisional_epoch).is_some()
+    }
 }
 
 impl LiveState {
@@ -79,6 +91,7 @@ impl LiveState {
             engine: Arc::downgrade(store.engine()),
             open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,
+            provisional_epoch: self.provisional_epoch,
             has_rules: self.group.has_entity_rules(),
             merge: self.group.merge,
             durable: self.durable,
@@ -117,9 +130,17 @@ impl LiveState {
             None => None,
         };
         let (membership, durable) = (Arc::new(membership), DurableProgress::default());
-        let (store, backlog) = (Some(store), None);
-        let mut loaded =
-            Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
+        let (store, provisional_epoch, backlog) = (Some(store), None, None);
+        let mut loaded = Self {
+            store,
+            group,
+            last_applied,
+            membership,
+            clean_epoch,
+            provisional_epoch,
+            durable,
+            backlog,
+        };
         // Freshly loaded state is durable.
         loaded.durable = loaded.progress();
         if loaded.may_be_absorbing()

@@ -38,10 +38,11 @@ impl AppliedState {
             .merge
             .absorbed
             .map(|merge| Absorbed { merge, flushed: durable.absorbed == Some(merge) });
+        let clean_epoch = summary.clean_epoch.filter(|epoch| durable.clean_epoch == Some(*epoch));
         MergeStatus {
             merging: summary.merge.merging.map(|(merge, _)| merge),
             frozen: frozen.map(|(merge, index)| Frozen { merge, index }),
-            clean_epoch: summary.clean_epoch.filter(|_| durable.clean_epoch == summary.clean_epoch),
+            clean_epoch: clean_epoch.or(summary.provisional_epoch),
             absorbed,
         }
     }
@@ -103,8 +104,7 @@ impl AppliedState {
                 }
                 prefix = key_prefix.to_vec();
                 let (keyspace, user_key) = key::decode_prefix(key_prefix).ok_or_else(not_data)?;
-                // The first release sends no rules for deleted keyspaces. Their remaining keys are
-                // never read.
+                // A keyspace without a rule has left the shard map, so its keys are never read.
                 let position = plan.rules.position(keyspace, &user_key);
                 in_arc = position.is_some_and(|position| plan.other.owns(keyspace, position));
             }
@@ -145,7 +145,7 @@ impl AppliedState {
     pub(crate) fn needs_cleanup(&self) -> bool {
         let summary = self.0.summary.read();
         // A frozen replica is being copied and will be destroyed.
-        summary.clean_epoch.is_none() && summary.has_rules && summary.merge.frozen.is_none()
+        !summary.is_cleaned() && summary.has_rules && summary.merge.frozen.is_none()
     }
 
     /// Drops out-of-range keys and records that none remain. Returns false if a stored keyspace has
@@ -179,15 +179,14 @@ impl AppliedState {
         Ok(Compacted { store, group, pause_count })
     }
 
-    /// Marks the store as free of out-of-range keys, if the compaction is still valid.
+    /// Marks the store as free of out-of-range keys, if the compaction is still valid. Returns
+    /// false if it is not, or if the mark is only provisional.
     pub(crate) fn mark_clean(&self, compacted: &Compacted) -> io::Result<bool> {
         let Compacted { store, group, pause_count } = compacted;
-        let has_all_rules = group.merge.merging.is_some();
         let rules = group.known_keyspaces();
         let keyspaces = store.keyspaces().map_err(io::Error::other)?;
-        if !has_all_rules && !keyspaces.iter().all(|keyspace| rules.contains_key(keyspace)) {
-            return Ok(false);
-        }
+        let has_all_rules =
+            group.merge.merging.is_some() || keyspaces.iter().all(|it| rules.contains_key(it));
         let epoch = group.descriptor.as_ref().map_or(0, |descriptor| descriptor.epoch);
         {
             // The lock keeps batches from changing the arc.
@@ -197,6 +196,12 @@ impl AppliedState {
             }
             if store.filter().pause_count() != *pause_count {
                 // Copying a neighbour's keys began before the compaction finished.
+                return Ok(false);
+            }
+            if !has_all_rules {
+                // A merge that was announced meanwhile has supplied them for another cleanup.
+                current.provisional_epoch = current.group.merge.merging.is_none().then_some(epoch);
+                *self.0.summary.write() = current.summary();
                 return Ok(false);
             }
             let mut batch = store.indexed_batch();
@@ -376,6 +381,36 @@ mod tests {
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: false });
         let after = AppliedState::open(store.expect("the store exists")).expect("valid records");
         assert_eq!(after.merge_status().clean_epoch, Some(4));
+    }
+
+    /// The keyspace may have been created and written just before the split was applied.
+    #[test]
+    fn keyspace_without_a_rule_delays_no_balancing_but_is_cleaned_for_a_merge() {
+        let state = new_state((None, None), None, &FaultyFs::new(0));
+        let keyspaces = BTreeMap::from([(KEYSPACE + 1, EntityRule::Whole)]);
+        let rules = EntityRules { hash_seed: 7, keyspaces };
+        let is_outside = |key: &[u8; 4]| rules.position(KEYSPACE + 1, key) >= Some(AT);
+        let outside = (0..).map(u32::to_be_bytes).find(is_outside).expect("half of all keys match");
+        let store = state.store().expect("open");
+        let mut batch = store.indexed_batch();
+        batch.put(KEYSPACE + 1, &outside, 5, b"v", 0);
+        store.write(batch.into_batch()).expect("a healthy disk");
+        let progress = || (keys(&state), state.needs_cleanup(), state.merge_status().clean_epoch);
+        assert!(!state.drop_out_of_range().expect("a healthy disk"));
+        assert_eq!(progress(), (2, false, Some(4)));
+
+        let overtaken = state.compact_to_arc().expect("a healthy disk");
+        let entry =
+            Entry { log_id: log_id(Position { term: 1, index: 1 }), payload: EntryPayload::Blank };
+        let mut announced = state.prepare(&[entry], None).expect("a valid entry");
+        announced.group.merge.merging = Some((7, true));
+        announced.group.lineage.add_rules(&rules);
+        state.write_and_publish(announced).expect("a healthy disk");
+        assert_eq!(progress(), (2, true, None));
+        assert!(!state.mark_clean(&overtaken).expect("a healthy disk"));
+        assert_eq!(progress(), (2, true, None));
+        assert!(state.drop_out_of_range().expect("a healthy disk"));
+        assert_eq!(progress(), (1, false, Some(4)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::ReplicaId;
-use coracle_storage::state::{Kind, MetaName, ReplicaState, SweepMode, key};
+use coracle_storage::state::{Kind, MetaName, OldVersions, ReplicaState, SweepMode, key};
 
 use super::applied_state::{AppliedState, no_store};
 use crate::apply::history::physical_ms;
@@ -182,6 +182,15 @@ impl AppliedState {
     /// Discards what is known of a keyspace's deletes, so that all of it is swept next time.
     pub(crate) fn untrack_deletes(&self, keyspace: u32) -> io::Result<()> {
         self.store().map(|store| store.deletes().untrack(keyspace))
+    }
+
+    /// See [`ReplicaState::old_versions`].
+    pub(crate) fn old_versions(
+        &self,
+        keyspace: u32,
+        between: (u64, u64),
+    ) -> io::Result<OldVersions> {
+        self.store()?.old_versions(keyspace, between).map_err(io::Error::other)
     }
 
     /// Estimates a keyspace's bytes in the arc. May read files.

@@ -393,7 +393,7 @@ async fn dead_keys_that_a_scan_reports_go_with_their_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reclaiming_a_keyspace_frees_even_few_deletes() {
+async fn reclaiming_a_keyspace_frees_even_few_deleted_or_expired_values() {
     const KEYS: u64 = 40;
     let mut cluster = Cluster::of(1).await;
     for number in 0..KEYS {
@@ -404,11 +404,13 @@ async fn reclaiming_a_keyspace_frees_even_few_deletes() {
     let value_bytes = VALUE_BYTES as u64;
     assert!(group.keyspace_bytes(KEYSPACE).await > (KEYS - 2) * value_bytes);
     assert!(group.keyspace_bytes(KEYSPACE + 1).await < 2 * value_bytes);
-    // Each series is too small for the garbage scans. The second is known exactly.
-    for deleted in [0..5, 5..10] {
-        let bytes_max = (KEYS - deleted.end + 2) * value_bytes;
+    // Each series is too small for the garbage scans. The second is known exactly, and the third
+    // deletes nothing.
+    for deleted in [0..5, 5..10, 10..15] {
+        let (bytes_max, expires) = ((KEYS - deleted.end + 2) * value_bytes, deleted.start == 10);
         for number in deleted {
-            cluster.write(&format!("k{number:02}"), Change::Delete).await;
+            let change = if expires { put(200 + number, 1_000) } else { Change::Delete };
+            cluster.write(&format!("k{number:02}"), change).await;
         }
         cluster.pass_history();
         let deadline = Instant::now() + Duration::from_secs(30);

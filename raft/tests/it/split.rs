@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{CHILD_START, Outcome};
 use coracle_raft::command::Change;
 use coracle_raft::command::descriptor::Descriptor;
@@ -408,6 +409,18 @@ async fn views_are_whole_at_once_after_a_second_split() {
     group.split(plan, soon()).await.expect("no node crashed");
     let whole = group.read(soon(), |state| state.is_complete(1)).await.expect("the replica leads");
     assert!(whole, "the arc kept at the first split covers the current arc");
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_above_the_limit_of_the_log_is_refused_and_the_leader_goes_on() {
+    let ring = Ring::new().await;
+    let group = ring.leading(SHARD).await;
+    let mut plan = Ring::plan(&group);
+    plan.rules.keyspaces = (1..1_000_000).map(|id| (id, EntityRule::Whole)).collect();
+    let refused = group.split(plan, soon()).await;
+    let is_too_large = |why: &str| why.contains("a log entry may have 8388608");
+    assert!(matches!(&refused, Err(ChangeError::Refused(why)) if is_too_large(why)), "{refused:?}");
+    group.split(Ring::plan(&group), soon()).await.expect("it still leads");
 }
 
 trait ShardDirs {

@@ -7,8 +7,9 @@
 //! | `PEERS` | per node: `peer = NODE start_count=N peer=ADDR client=ADDR http=ADDR zone=ZONE` |
 //! | `VERSION` | `version` of the release that ran last, and its `start_count` |
 //! | `LOCK` | id of the process that holds the OS lock on it |
+//! | `TRUST` | nothing; see [`TRUST`] |
 //!
-//! All but `LOCK` are checksummed text (see `file`) and are replaced atomically. A start raises and
+//! The first three are checksummed text (see `file`) and are replaced atomically. A start raises and
 //! syncs the start count before anything else. Peers remember it, so a copied or rolled-back
 //! directory shows an old or repeated count (see `start_history`).
 //!
@@ -43,7 +44,11 @@ pub use error::{Error, FORMAT};
 pub use peers::{Peer, Peers};
 pub use start_history::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
 
-const IDENTITY: &str = "IDENTITY";
+/// The file that a directory has once its node belongs to a cluster.
+pub const IDENTITY: &str = "IDENTITY";
+/// The file that `coracle node trust` leaves. The next start removes it and the start history, and
+/// so accepts the data on disk.
+pub const TRUST: &str = "TRUST";
 const LOCK: &str = "LOCK";
 /// Marker file that blocks startup and contains the reason.
 const REFUSED: &str = "REFUSED";
@@ -205,6 +210,7 @@ impl Identity {
         }
         check_release(&*locked.fs, dir, release)?;
         locked.check_refused()?;
+        StartHistory::forget_if_trusted(&*locked.fs, dir, TRUST)?;
         let mut identity = Identity::read(locked)?;
         if identity.starts.is_copy(identity.start_count, identity.locked.fingerprint()) {
             identity.starts.is_unverified = true;

@@ -59,6 +59,8 @@ pub struct InitOptions {
     pub standby_of: Option<(ClusterId, u64)>,
     /// The layout of the ring `default`, which overrides `replicas`; empty for none.
     pub layout: Vec<v1::RegionReplicas>,
+    /// Whether to form the cluster although another one claims some of its nodes.
+    pub force: bool,
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
@@ -106,16 +108,10 @@ async fn plan_and_adopt_unboxed(
                 true => None,
                 false => fetch_init_plan(commands, includes_self).await.ok(),
             };
-            let plan = match (unfinished, commands.seed_members().first()) {
-                (Some(plan), _) => plan,
-                (None, Some(seed)) => {
-                    let address = &seed.peer_address;
-                    return Err(InitError::Failed(format!(
-                        "{address}, one of the addresses in cluster.join, already belongs to a cluster: this node joins it automatically"
-                    )));
-                }
-                (None, None) => {
-                    let nodes = wait_for_nodes(commands, options.nodes, deadline).await?;
+            let plan = match unfinished {
+                Some(plan) => plan,
+                None => {
+                    let nodes = wait_for_nodes(commands, options, deadline).await?;
                     first_map(nodes, options, random)
                 }
             };
@@ -193,20 +189,30 @@ fn interrupted_init(cluster: &str, unreachable: &[String]) -> InitError {
     ))
 }
 
+/// Returns the nodes of a new cluster. Fails if another cluster claims any of them, because clients
+/// of that one could reach the new one at the same address.
 async fn wait_for_nodes(
     commands: &dyn PeerCommands,
-    wanted: u32,
+    options: &InitOptions,
     deadline: Instant,
 ) -> Result<Vec<peer::KnownNode>, InitError> {
+    let wanted = options.nodes;
     loop {
         let mut unjoined = commands.unjoined_nodes();
         unjoined.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
         unjoined.dedup_by(|a, b| a.peer_address == b.peer_address);
         // Probe first: a node that died after its handshake would stay in the plan forever.
-        let probes = unjoined.iter().map(|node| is_reachable(commands, node));
+        let probes = unjoined.iter().map(|node| probe(commands, node));
         let probes = futures_util::future::join_all(probes).await;
+        let mut errors = probes.iter().flatten().map(|done| &done.error);
+        let claim = commands.claim_advice().or_else(|| errors.find(|it| !it.is_empty()).cloned());
+        if let Some(advice) = claim.filter(|_| !options.force) {
+            return Err(InitError::Failed(format!(
+                "{advice}. Only if you want a second, empty cluster, repeat init with --force"
+            )));
+        }
         let reachable: Vec<_> =
-            unjoined.into_iter().zip(probes).filter(|(_, reachable)| *reachable).collect();
+            unjoined.into_iter().zip(probes).filter(|(_, done)| done.is_some()).collect();
         if reachable.len() >= wanted.max(1) as usize {
             return Ok(reachable.into_iter().map(|(node, _)| node).collect());
         }
@@ -215,12 +221,13 @@ async fn wait_for_nodes(
     }
 }
 
-async fn is_reachable(commands: &dyn PeerCommands, node: &peer::KnownNode) -> bool {
+/// Returns a node's reply, whose error is its [`PeerCommands::claim_advice`]; `None` if it is silent.
+async fn probe(commands: &dyn PeerCommands, node: &peer::KnownNode) -> Option<peer::CommandDone> {
     if node.peer_address == commands.local_node().peer_address {
-        return true;
+        return Some(peer::CommandDone::default());
     }
     let target = CommandTarget::Address(node.peer_address.clone());
-    commands.command(target, Kind::Probe(peer::Probe::default()), PROBE_TIMEOUT).await.is_ok()
+    commands.command(target, Kind::Probe(peer::Probe::default()), PROBE_TIMEOUT).await.ok()
 }
 
 async fn adopt_all(

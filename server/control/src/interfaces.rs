@@ -82,6 +82,11 @@ pub trait PeerCommands: Send + Sync + 'static {
     fn met_members(&self) -> Vec<peer::KnownNode> {
         self.seed_members()
     }
+
+    /// Returns the advice for this node if it has met such a member, whose cluster then claims it.
+    fn claim_advice(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Cluster identity and init plan of this node, stored in its data directory.

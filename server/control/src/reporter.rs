@@ -68,7 +68,13 @@ impl Reporter {
             let silent_ms = u64::try_from(age.as_millis()).ok()?;
             Some(peer::NodeHeard { node: node.id.0, silent_ms })
         });
+        let stuck = self.host.stuck_replicas().into_iter().map(|it| peer::StuckReplica {
+            replica: it.replica.0,
+            needed_bytes: it.needed_bytes,
+            freed_bytes: it.freed_bytes,
+        });
         peer::NodeReport {
+            stuck: stuck.collect(),
             heard: contacts.collect(),
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),

@@ -9,7 +9,7 @@ use super::problem::Problem::{
     AddressUnreachable, AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow,
     Isolated, KeysLocked, LeaderFlapping, MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy,
     OperationStuck, Overloaded, QuorumLost, RebalanceStalled, ReplicaDamaged, ReplicaLagging,
-    ReplicaStalled, RoundFailing, UnderReplicated, WritesRefused,
+    ReplicaStalled, RoundFailing, UnderReplicated, WaitingForSpace, WritesRefused,
 };
 
 /// Stands for the cluster where a node id is expected. No member has this id.
@@ -61,6 +61,7 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
             OldCopy,
             Isolated,
             DiskFull,
+            WaitingForSpace,
             DiskSlow,
             CpuStarved,
             ReplicaDamaged,
@@ -81,12 +82,13 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
             Overloaded,
         ],
         Overloaded => &[DiskSlow, ReplicaStalled, CpuStarved, MemoryLow],
-        ReplicaDamaged | AuditLost => &[DiskFull],
+        ReplicaDamaged | AuditLost | WaitingForSpace => &[DiskFull],
         RebalanceStalled => &[NodeDown, Isolated, DiskFull, CapacityLow],
         OperationStuck => &[
             NodeDown,
             Isolated,
             DiskFull,
+            WaitingForSpace,
             DiskSlow,
             CpuStarved,
             ReplicaStalled,

@@ -9,6 +9,7 @@ mod text;
 mod view;
 mod finding;
 mod remedy;
+mod claim;
 mod reach;
 mod reported;
 mod vitals;
@@ -27,6 +28,7 @@ mod readiness;
 #[cfg(test)]
 mod tests;
 
+pub use claim::ClaimAdvice;
 pub use health::{Health, SickNode};
 pub use notices::{replacement_notices, running_gone_nodes};
 pub use outcome::{Diagnosis, diagnose};

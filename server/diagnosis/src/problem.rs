@@ -78,6 +78,8 @@ problems! {
         "A node has replicas whose keys differ from those of the shard's other replicas."
     DiskFull "disk_full" Critical 1
         "A node has less free disk space than its reserve."
+    WaitingForSpace "waiting_for_space" Warning 10
+        "A node's replicas lack the disk space to catch up, move, split or merge."
     DiskSlow "disk_slow" Critical 5
         "A node's disk takes too long to sync the log."
     CpuStarved "cpu_starved" Warning 5
@@ -172,6 +174,8 @@ problems! {
         "A queue has a task that has been due for 15 minutes or more."
     DeadTasks "dead_tasks" Warning 10
         "A queue has tasks that used up their attempts."
+    QuotaExceeded "quota_exceeded" Warning 5
+        "A keyspace is above its quota, and takes no new data."
 }
 
 impl Problem {
@@ -181,9 +185,10 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, which says nothing against a restart.
+    /// Returns whether an application has work waiting or data to delete, which says nothing
+    /// against a restart.
     pub fn is_backlog(self) -> bool {
-        matches!(self, Problem::QueueLate | Problem::SubscriptionStalled)
+        matches!(self, Problem::QueueLate | Problem::SubscriptionStalled | Problem::QuotaExceeded)
     }
 
     /// Returns the problem with this name; `None` if this version does not know it.

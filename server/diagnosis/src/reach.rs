@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::v1::NodeStatusResponse;
 
+use super::claim::ClaimAdvice;
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
 use super::remedy;
@@ -82,11 +83,12 @@ fn not_initialized(view: &View<'_>) -> Option<Draft> {
     if view.snapshot.map.is_some() || statuses().any(|status| !status.cluster_id.is_empty()) {
         return None;
     }
-    let peers = &statuses().max_by_key(|status| status.peers.len())?.peers;
-    if peers.iter().any(|peer| peer.node != 0) {
-        let draft = Draft::new(Problem::NotInitialized, CLUSTER, "the node has not joined yet");
-        return Some(draft.advice("wait; if it does not join, see its log"));
+    if let Some(claim) = statuses().find_map(|status| status.claim.as_ref()) {
+        let ClaimAdvice { evidence, advice, command } = ClaimAdvice::of(claim);
+        let draft = Draft::new(Problem::NotInitialized, CLUSTER, evidence);
+        return Some(draft.advice(advice).command(command));
     }
+    let peers = &statuses().max_by_key(|status| status.peers.len())?.peers;
     let others = count(peers.len(), "other node");
     let evidence = format!("the node belongs to no cluster, and has found {others} without one");
     let advice = "to join an existing cluster, check the node's seeds instead; for a new cluster, \

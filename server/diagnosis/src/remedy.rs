@@ -13,6 +13,7 @@ use super::view::View;
 /// One example of each command that findings contain, so that the CLI can test that they parse.
 pub const COMMAND_EXAMPLES: &[&str] = &[
     "coracle init",
+    "coracle node add n1:7500 --endpoints n2:7400",
     "coracle node decommission n3 --wait",
     "coracle node gone n3",
     "coracle node undrain n3",
@@ -64,6 +65,10 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::ReplicaStalled => format!(
             "check the disk that holds the shards of n{node}, and its log; restart n{node} if the \
              disk works"
+        ),
+        Problem::WaitingForSpace => format!(
+            "free or add disk space on n{node}, or add a node. A replica that cannot catch up is \
+             rebuilt if that makes the room and its shard has a quorum. See coracle operation ls"
         ),
         Problem::CpuStarved => format!(
             "give n{node} more processor time: raise its CPU limit, stop other programs on its \

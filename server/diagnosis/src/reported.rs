@@ -42,7 +42,8 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::SubscriptionNotHeld
                     | Problem::DeadLetters
                     | Problem::QueueLate
-                    | Problem::DeadTasks),
+                    | Problem::DeadTasks
+                    | Problem::QuotaExceeded),
                 ) => {
                     let entry = shared.entry((problem, detail.as_str()));
                     entry.or_insert((reported, Vec::new())).1.push(node);
@@ -98,6 +99,8 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
             "keep coracle standby follow running, and check the primary's backup; see coracle \
              standby status",
         ),
+        Problem::QuotaExceeded => draft
+            .advice("delete keys, or raise --stored with coracle limit set; see coracle limit ls"),
         Problem::ScaleStalled => draft.advice("remove the limit that coracle scale status shows"),
         // Only the operator knows whether the restore is still wanted.
         Problem::RestorePaused => {

@@ -42,7 +42,16 @@ const SILENCE_MIN: Duration = Duration::from_millis(1_500);
 const REPLICA_LOST_AFTER: Duration = Duration::from_secs(10);
 /// Hysteresis against flapping: a full node takes replicas again once its free space exceeds the
 /// reserve by the reserve divided by this.
-const HYSTERESIS_DIVISOR: u64 = 4;
+pub(crate) const HYSTERESIS_DIVISOR: u64 = 4;
+
+/// The store of a lost replica that still runs, which is kept until a new one has room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct OldCopy {
+    /// Bytes that its removal frees.
+    pub freed_bytes: u64,
+    /// Free space above the reserve that a new replica needs; 0 if its node does not know.
+    pub needed_bytes: u64,
+}
 
 /// Balancer settings for metrics. All zero on nodes other than the controller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -104,10 +113,12 @@ pub struct ObservedState {
     pub to_recheck: BTreeSet<u64>,
     /// Reason why each large or hot shard is not split automatically.
     pub split_refusals: BTreeMap<u64, String>,
-    /// Replicas reported as damaged, absent or stopped, and since when.
+    /// Replicas reported as damaged, absent, stopped or unable to catch up, and since when.
     pub damaged: BTreeMap<u64, Instant>,
     /// Damaged replicas that still vote.
     pub damaged_voting: BTreeSet<u64>,
+    /// The stores of those, and of the replicas that cannot catch up for lack of disk space.
+    pub old_copies: BTreeMap<u64, OldCopy>,
     /// Lost replicas in each node's last report.
     pub reported_lost: BTreeMap<u64, BTreeSet<u64>>,
     /// The shards in each node's last report.
@@ -215,7 +226,12 @@ impl ObservedState {
                 true => self.damaged_voting.insert(replica.replica),
                 false => self.damaged_voting.remove(&replica.replica),
             };
-            if is_lost_role(&replica.role) {
+            let copy = old_copy(report, &replica);
+            match copy {
+                Some(copy) => self.old_copies.insert(replica.replica, copy),
+                None => self.old_copies.remove(&replica.replica),
+            };
+            if is_lost_role(&replica.role) || copy.is_some() {
                 self.damaged.entry(replica.replica).or_insert(now);
                 lost.insert(replica.replica);
                 continue;
@@ -285,7 +301,7 @@ impl ObservedState {
         self.inherited_bytes.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
         self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
-        if self.damaged.is_empty() && self.damaged_voting.is_empty() {
+        if self.damaged.is_empty() && self.damaged_voting.is_empty() && self.old_copies.is_empty() {
             return;
         }
         // An unreachable node's last report either reflected its shutdown or will be repeated.
@@ -294,6 +310,7 @@ impl ObservedState {
         let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.damaged.retain(|replica, _| replicas.contains(replica));
         self.damaged_voting.retain(|replica| replicas.contains(replica));
+        self.old_copies.retain(|replica, _| replicas.contains(replica));
     }
 
     /// Returns whether a node counts as reachable. One that is slow to open its replicas, or
@@ -347,18 +364,20 @@ impl ObservedState {
         now: Instant,
     ) {
         let is_replaced = |old: &&v1::Node| {
-            let succeeds = |new: &v1::Node| {
-                new.id > old.id
-                    && new.join_nonce != 0
-                    && new.peer_address == old.peer_address
-                    && self.is_available(new.id)
-                    && is_new(new.id)
-            };
+            let succeeds = |new: &v1::Node| self.succeeds(new, old) && is_new(new.id);
             self.unreachable.contains_key(&old.id)
                 && !self.may_have_contact(old.id, now)
                 && map.nodes.iter().any(succeeds)
         };
         self.replaced = map.nodes.iter().filter(is_replaced).map(|node| node.id).collect();
+    }
+
+    /// Returns whether `new` has joined after `old`, and runs at its peer address.
+    pub(crate) fn succeeds(&self, new: &v1::Node, old: &v1::Node) -> bool {
+        new.id > old.id
+            && new.join_nonce != 0
+            && new.peer_address == old.peer_address
+            && self.is_available(new.id)
     }
 
     /// Finds the unreachable nodes in regions that the layout has dropped. They count as lost at
@@ -544,6 +563,19 @@ impl ObservedState {
             && records.map.shards.iter().all(sized)
             && self.expected_nodes(records, now).all(|node| is_known(node.id))
     }
+}
+
+/// Returns the store of a replica that runs but should be replaced. The replacement of a read
+/// replica checks no disk, so one counts only if its removal makes the room.
+fn old_copy(report: &peer::NodeReport, status: &v1::GroupStatus) -> Option<OldCopy> {
+    let Some(stuck) = report.stuck.iter().find(|stuck| stuck.replica == status.replica) else {
+        let copy = OldCopy { freed_bytes: status.state_bytes, needed_bytes: 0 };
+        return is_damaged_voter(status).then_some(copy);
+    };
+    let peer::StuckReplica { needed_bytes, freed_bytes, .. } = *stuck;
+    let makes_room = report.disk_free_bytes.saturating_add(freed_bytes)
+        >= report.disk_reserve_bytes.saturating_add(needed_bytes);
+    (makes_room || status.role != "learner").then_some(OldCopy { freed_bytes, needed_bytes })
 }
 
 /// Returns whether the map has a voter on a node. Read replicas do not count: they stay forever if

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, KeyspaceId, split_fence};
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -43,7 +43,8 @@ impl Router {
             return self.admit_and_execute(bytes, operation, ctx).await;
         };
         if !ctx.is_charged {
-            charge(rights, known, keyspace, bytes)?;
+            let charged = charge(rights, known, keyspace, bytes);
+            charged.map_err(|fault| self.name_holders(fault, KeyspaceId(keyspace)))?;
         }
         let _turn = self.take_turn(rights, keyspace, bytes, ctx).await?;
         if let Some(Some(id)) = shard_request::request_id(known) {

@@ -19,8 +19,24 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 pub const NO_FORWARD: &str = "coracle-no-forward";
 
 /// Header with which a scan's client promises to resume only after the last page that reached it.
-/// A scan that soon ends then keeps no history.
+/// The scan's hold then ends with the scan.
 const READS_TO_END: &str = "coracle-reads-to-end";
+/// Header with the same promise, from a client that takes only the first page of this stream. Its
+/// value is `renewal` if the client drops that page, and otherwise `next`.
+const READS_PAGE: &str = "coracle-reads-page";
+
+/// What the client of a scan does with the pages of one stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    /// It may come back with the token of any.
+    Unknown,
+    /// It reads all.
+    ToEnd,
+    /// It reads the first, and opens another stream for the next.
+    Page,
+    /// It reads none, and only says that it is still at an earlier one.
+    Renewal,
+}
 
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +60,8 @@ pub struct RequestContext {
     pub origin: Origin,
     /// Whether the request may be forwarded to the shard's leader.
     pub may_forward: bool,
-    /// Whether the request has the header `coracle-reads-to-end`.
-    pub reads_to_end: bool,
+    /// What the headers of a scan promise.
+    pub reading: Reading,
     /// Features required of every node on the request's path; see [`features`].
     pub required_features: u64,
     /// The id that the request's keyspace must have, because a grant on it admitted the request; 0
@@ -87,12 +103,17 @@ impl RequestContext {
         };
         features::check(required_features)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
-        let reads_to_end = metadata.contains_key(READS_TO_END);
+        let reading = match metadata.get(READS_PAGE) {
+            Some(value) if value == "next" => Reading::Page,
+            Some(_) => Reading::Renewal,
+            None if metadata.contains_key(READS_TO_END) => Reading::ToEnd,
+            None => Reading::Unknown,
+        };
         let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));
         let ctx = RequestContext::client(timeout);
         let trace = metadata.get(trace_context::HEADER);
         let trace = trace.and_then(|text| TraceContext::parse(text.to_str().ok()?));
-        Ok(RequestContext { may_forward, reads_to_end, required_features, id_secret, trace, ..ctx })
+        Ok(RequestContext { may_forward, reading, required_features, id_secret, trace, ..ctx })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
@@ -106,7 +127,7 @@ impl RequestContext {
             caller_deadline,
             origin: Origin::Client,
             may_forward: true,
-            reads_to_end: false,
+            reading: Reading::Unknown,
             required_features: 0,
             keyspace_id: 0,
             id_secret: None,

@@ -102,6 +102,7 @@ pub(crate) fn from_group(
         GroupError::TooStale => new(Reason::TooStale),
         GroupError::Locked => new(Reason::KeyLocked),
         GroupError::DiskFull => new(Reason::DiskFull),
+        GroupError::TooLarge { .. } => new(Reason::TooLarge),
         GroupError::Storage(_) => new(Reason::Internal).with_outcome(Outcome::NotApplied),
     }
 }
@@ -201,6 +202,7 @@ mod tests {
             GroupError::ClockOutOfBound,
             GroupError::TooStale,
             GroupError::DiskFull,
+            GroupError::TooLarge { bytes: 9, max: 8 },
             GroupError::Storage("broken".into()),
             GroupError::Stopped,
         ];

@@ -24,6 +24,7 @@ use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId, ShardMap, split_fenc
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -140,16 +141,22 @@ impl Router {
     ) -> Option<v1::GetResponse> {
         let (began, (sender, receiver)) = (Instant::now(), oneshot::channel());
         let opened = self.forwarded_gets.lock().join(scope, (get.key.clone(), sender));
+        let mut reopened = None;
         if let Some(batch) = opened {
             tokio::task::yield_now().await;
             let gets = std::mem::take(&mut *batch.lock());
-            drop(batch);
+            reopened = Mutant::JoinsSentGets.enabled().then_some(batch);
+            reopened.iter().for_each(|it| it.lock().push((Bytes::new(), oneshot::channel().0)));
             match Box::pin(self.send_gets(gets, get.keyspace.clone(), scope, leader, ctx)).await {
                 true => self.forwarded_gets.lock().resume(scope, began),
                 false => self.forwarded_gets.lock().pause(scope, Instant::now()),
             }
         }
         let response = receiver.await.ok();
+        if let (Some(batch), Some(response)) = (reopened, &response) {
+            let late = std::mem::take(&mut *batch.lock()).into_iter().filter(|it| it.0 == get.key);
+            late.for_each(|(_, sender)| drop(sender.send(response.clone())));
+        }
         trace.add(TraceStep::Forward(leader.node), began.elapsed());
         response
     }

@@ -14,7 +14,8 @@
 //! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
 //! `put_batch` instead. On a follower, `forward_gets` sends plain gets to the leader.
 //! [`scan`], [`delete_range`] and [`import`] span shards, and send each part through the router.
-//! `scan_holds` keeps the versions of long scans readable.
+//! `scan_holds` keeps the versions of long scans readable, and `holders` names the readers whose
+//! old versions may make a write fail.
 //! `commit` serves batches over several entities, and `conflict` counts what fails because of a
 //! rival.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
@@ -28,6 +29,7 @@ mod consistency;
 mod read;
 mod scan_page;
 mod scan_holds;
+mod holders;
 mod delete_step;
 pub mod response;
 pub mod shard_request;

@@ -23,7 +23,7 @@ use super::context::RequestContext;
 use super::error::{self, ServeError};
 use super::growth::{Growth, growth_of};
 use super::router::Router;
-use super::scan_holds::{self, UNTIL_SCANS_END};
+use super::scan_holds::UNTIL_SCANS_END;
 use super::scan_page::{self, PageSpec};
 use super::shard_request::{ShardOp, ShardRequest};
 use super::target::leader_in;
@@ -130,7 +130,7 @@ impl Router {
         let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
         check_not_deleted(group, keyspace).map_err(to_fault)?;
         check_fence_is_current(map, group, keyspace).map_err(to_fault)?;
-        self.parts.gate.check(group.shard(), growth)
+        self.parts.gate.check(group.shard(), growth).map_err(|it| self.name_holders(it, keyspace))
     }
 
     /// Samples the keys of writes that a local replica begins to serve.
@@ -222,7 +222,7 @@ impl Router {
                 self.parts.gate.check(request.shard, Growth::DeletesRange)?;
                 let prepared = delete_step::prepare(group, &spec, request.epoch, deadline)
                     .await
-                    .map_err(to_fault)?;
+                    .map_err(|error| self.name_holders(to_fault(error), request.keyspace))?;
                 trace.add(TraceStep::Read, began.elapsed());
                 let reply = match prepared {
                     delete_step::PreparedStep::Stored(reply) => reply,
@@ -267,10 +267,11 @@ impl Router {
                 let served = Some(served);
                 Ok(Answer::FixVersion(v1::FixVersionResponse { served, page, ..fixed }))
             }
-            ShardOp::Pin { version, until_ms } => {
+            ShardOp::Pin { version, until_ms, holder, keep_ms } => {
                 let pin = Pin { keyspace: request.keyspace.0, version, until_ms };
-                let until_ms = self.pin_version(group, pin, request.epoch, deadline).await;
-                let until_ms = until_ms.map_err(to_fault)?;
+                let until_ms =
+                    self.pin_version(group, pin, (holder, keep_ms), request.epoch, deadline);
+                let until_ms = until_ms.await.map_err(to_fault)?;
                 let served = Some(self.served(group, Position::default(), true));
                 Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
             }
@@ -283,6 +284,7 @@ impl Router {
         &self,
         group: &Group,
         pin: Pin,
+        (holder, keep_ms): (u64, u64),
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ServeError> {
@@ -297,8 +299,8 @@ impl Router {
         if !group.leads() {
             return Err(GroupError::NotLeader { leader: None }.into());
         }
-        self.scans.keep(group.shard(), pin.keyspace, pin.version);
-        Ok(self.now_ms() + scan_holds::KEEP.as_millis() as u64)
+        let time = self.scans.keep(group.shard(), (pin.keyspace, pin.version), holder, keep_ms);
+        Ok(self.now_ms() + time.as_millis() as u64)
     }
 
     /// Says why a scan in progress has lost its version. Only the leader knows that.
@@ -306,7 +308,7 @@ impl Router {
         let token = page.map(PageSpec::token).filter(|token| !token.last_key.is_empty());
         match (error, token) {
             (ServeError::VersionGone { oldest }, Some(token)) if group.leads() => {
-                self.scans.gone(group.shard(), token.version, oldest).into()
+                self.scans.gone(group.shard(), (token.keyspace.0, token.version), oldest).into()
             }
             (ServeError::VersionGone { .. }, Some(_)) => GroupError::TooStale.into(),
             (error, _) => error,

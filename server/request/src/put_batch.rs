@@ -145,7 +145,8 @@ impl<'a, T> PutBatch<'a, T> {
         let Some(put) = &request.operation else { return Ok(false) };
         let Some((mut write, permit, _turn)) = self.admit(put, bytes) else { return Ok(false) };
         // Last, because the single-operation path would charge the put again.
-        charge(self.rights, put, self.keyspace.0, bytes)?;
+        let charged = charge(self.rights, put, self.keyspace.0, bytes);
+        charged.map_err(|fault| self.router.name_holders(fault, self.keyspace))?;
         let mut operation = request.operation.take().expect("it was admitted");
         if let Some(Some(id)) = shard_request::request_id(&mut operation) {
             self.rights.separate_id(id, self.ctx.id_secret);

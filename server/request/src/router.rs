@@ -33,6 +33,7 @@ use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint};
 use super::forward_gets::ForwardedGets;
 use super::growth::Growth;
+use super::holders::Holders;
 use super::queue::Lines;
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
@@ -136,6 +137,7 @@ pub struct Router {
     pub(super) pacer: RefreshPacer,
     pub(super) transactions: Transactions,
     pub(super) scans: ScanHolds,
+    pub(super) holders: Holders,
     pub(super) lines: Lines,
     pub(super) forwarded_gets: parking_lot::Mutex<ForwardedGets>,
     /// Set if the node exports spans.
@@ -601,6 +603,7 @@ impl Router {
             pacer,
             transactions: Transactions::new(router.clone()),
             scans: ScanHolds::default(),
+            holders: Holders::default(),
             lines: Lines::default(),
             forwarded_gets: parking_lot::Mutex::default(),
             tracer: OnceLock::new(),

@@ -54,7 +54,7 @@ pub(crate) enum ShardOp {
     /// A version to read at.
     Fix(FixSpec),
     /// A version to keep readable.
-    Pin { version: u64, until_ms: u64 },
+    Pin { version: u64, until_ms: u64, holder: u64, keep_ms: u64 },
     /// A standby's records.
     Import(command::Import),
     /// A batch over any keys, whose home is on the shard.
@@ -302,7 +302,8 @@ fn pin_version(
     // A pin reads and writes no key, so it needs no fence.
     let keyspace = find_keyspace(map, &request.keyspace, origin)?.0.id;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-    let op = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
+    let v1::PinVersionRequest { version, until_ms, holder, keep_ms, .. } = *request;
+    let op = ShardOp::Pin { version, until_ms, holder, keep_ms };
     Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
 }
 

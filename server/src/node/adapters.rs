@@ -17,6 +17,7 @@ use coracle_raft::observer::{self, Observer};
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
 use coracle_server_control::{CommandError, CommandTarget, Controller, PeerCommands};
+use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::{ForwardError, Forwarder};
 use coracle_storage::ReplicaId;
@@ -231,6 +232,10 @@ impl PeerCommands for CommandsOverTransport {
 
     fn met_members(&self) -> Vec<KnownNode> {
         self.0.join_targets()
+    }
+
+    fn claim_advice(&self) -> Option<String> {
+        self.0.claim().map(|claim| ClaimAdvice::of(&claim).to_string())
     }
 
     fn unjoined_nodes(&self) -> Vec<KnownNode> {

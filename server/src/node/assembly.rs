@@ -163,8 +163,10 @@ fn log_damage(recovery: &Recovery) {
 fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention> {
     let (exec, gossip) = (&ctx.parts.exec, ctx.gossip.clone());
     exec.spawn("change logs", upkeep::run(peers.clone(), ctx.stop.clone()));
-    let is_short_of_space = move |shard: ShardId| gossip.is_short_of_space(shard);
-    let retention = Retention::new(peers.clone(), Arc::new(is_short_of_space));
+    let spare_bytes = move |shard: ShardId| gossip.spare_bytes_if_short(shard);
+    let retention = Retention::new(peers.clone(), Arc::new(spare_bytes));
+    let limits = ctx.access.limits().clone();
+    retention.set_quota_check(Arc::new(move |keyspace| limits.is_over_quota(keyspace)));
     exec.spawn("retention", retention.clone().run(ctx.stop.clone()));
     retention
 }

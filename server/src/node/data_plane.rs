@@ -143,7 +143,13 @@ fn pin_requests(
     for keyspace in keyspaces.iter().filter(|keyspace| keyspace.history_ms < RETENTION_MS) {
         for route in routes {
             let (route, keyspace) = (Some(*route), keyspace.name.clone());
-            requests.push(v1::PinVersionRequest { route, keyspace, version, until_ms });
+            requests.push(v1::PinVersionRequest {
+                route,
+                keyspace,
+                version,
+                until_ms,
+                ..Default::default()
+            });
         }
     }
     requests

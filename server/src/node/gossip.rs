@@ -63,7 +63,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
 const SHED_CONCURRENCY: usize = 32;
-/// Free share of the disk below which held history goes, so that a stopped subscription does not
+/// Free share of the disk below which holds are limited, so that a stopped subscription does not
 /// stop writes.
 const HOLD_FREE_PERCENT: u64 = 15;
 /// Time after a pause in which the node may still read messages that waited it out.
@@ -184,12 +184,16 @@ impl Gossip {
         })
     }
 
-    /// Returns whether a shard should give up history that it holds for subscriptions: this node's
+    /// Returns a shard's share of the bytes above the reserve, if holds must leave room: this node's
     /// disk is 85 % full, or a voter's is under its reserve. Peers report no disk size.
-    pub(crate) fn is_short_of_space(&self, shard: ShardId) -> bool {
-        let is_low = |space: Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
-        self.space().is_some_and(is_low)
-            || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
+    pub(crate) fn spare_bytes_if_short(&self, shard: ShardId) -> Option<u64> {
+        if self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full) {
+            return Some(0);
+        }
+        let is_low = |space: &Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
+        let spare_bytes =
+            self.space().filter(is_low)?.free_bytes.saturating_sub(self.reserve_bytes);
+        Some(spare_bytes / self.host.get()?.groups().len().max(1) as u64)
     }
 
     /// Returns the peers whose shortest recent round trip took `least` or longer, with that time.

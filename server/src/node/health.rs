@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::{NodeId, NodeState, Shard};
-use coracle_server_diagnosis::stop_obstacle;
+use coracle_server_diagnosis::{ClaimAdvice, stop_obstacle};
 use futures_util::future::BoxFuture;
 
 use super::catch_up::CATCH_UP_MAX;
@@ -81,14 +81,14 @@ impl NodeHealth {
     fn join_check(&self) -> Check {
         let ctx = &self.0;
         let cluster = ctx.data_dir.node_identity().map(|identity| identity.cluster_id);
-        let state = match (&cluster, ctx.member()) {
-            (_, Some(_)) => JoinState::Member,
-            (Some(_), None) if ctx.unverified_log.lock().is_some() => JoinState::Copied,
-            (Some(_), None) => JoinState::Opening,
-            (None, None) if !ctx.transport.join_targets().is_empty() => JoinState::Joining,
-            (None, None) => {
-                JoinState::Alone { has_seeds: !ctx.parts.config.cluster.join.is_empty() }
-            }
+        let claim = ctx.claim();
+        let state = match (&cluster, ctx.member(), &claim) {
+            (_, Some(_), _) => JoinState::Member,
+            (Some(_), ..) if ctx.unverified_log.lock().is_some() => JoinState::Copied,
+            (Some(_), ..) => JoinState::Opening,
+            (.., Some(claim)) if claim.is_joining => JoinState::Joining,
+            (.., Some(_)) => JoinState::Dialled,
+            _ => JoinState::Alone { has_seeds: !ctx.parts.config.cluster.join.is_empty() },
         };
         let ok = state.is_ready(ctx.started_at.elapsed()) && !ctx.awaits_auto_init();
         let detail = match state {
@@ -96,7 +96,9 @@ impl NodeHealth {
             JoinState::Copied => {
                 "its data directory is a copy: waiting for other nodes to verify it".to_owned()
             }
-            JoinState::Joining => "found a cluster, waiting to join".to_owned(),
+            JoinState::Joining | JoinState::Dialled => {
+                claim.map(|claim| ClaimAdvice::of(&claim).to_string()).unwrap_or_default()
+            }
             JoinState::Alone { .. } if ok => "there is no cluster yet: coracle init".to_owned(),
             JoinState::Alone { .. } => "searching for a cluster".to_owned(),
         };
@@ -135,6 +137,8 @@ enum JoinState {
     Copied,
     /// Has found a cluster and is asking to join.
     Joining,
+    /// Is dialled by a cluster that it joins only after `coracle node add`.
+    Dialled,
     /// Has found no cluster.
     Alone { has_seeds: bool },
 }
@@ -149,7 +153,7 @@ impl JoinState {
     fn is_ready(self, uptime: Duration) -> bool {
         match self {
             JoinState::Member => true,
-            JoinState::Opening => false,
+            JoinState::Opening | JoinState::Dialled => false,
             JoinState::Copied | JoinState::Joining => uptime > CATCH_UP_MAX,
             JoinState::Alone { has_seeds } => !has_seeds || uptime > DISCOVERY_TIME,
         }
@@ -211,12 +215,10 @@ impl Probe for NodeHealth {
 
     fn strict(&self) -> Check {
         let ctx = &self.0;
-        // A node that knows of no cluster has nothing to catch up with.
-        let knows_cluster =
-            || ctx.data_dir.node_identity().is_some() || !ctx.transport.join_targets().is_empty();
         let obstacle = match ctx.member().map(|member| member.catch_up.behind()) {
             Some(behind) => stop_obstacle(&ctx.local_snapshot(), behind),
-            None => knows_cluster().then(|| "not yet a member of its cluster".to_owned()),
+            // An empty node that reaches nobody may stand in for a voter that has lost its disk.
+            None => Some("not yet a member of a cluster".to_owned()),
         };
         let ok = obstacle.is_none();
         Check { name: "strict", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
@@ -307,6 +309,7 @@ mod tests {
         assert_eq!(ready(JoinState::Copied), [false, false, true]);
         assert_eq!(ready(JoinState::Joining), [false, false, true]);
         assert_eq!(ready(JoinState::Opening), [false; 3], "needs no other node");
+        assert_eq!(ready(JoinState::Dialled), [false; 3], "no later node helps");
         assert_eq!(ready(JoinState::Alone { has_seeds: true }), [false, true, true]);
         assert_eq!(ready(JoinState::Alone { has_seeds: false }), [true; 3]);
         assert_eq!(ready(JoinState::Member), [true; 3]);

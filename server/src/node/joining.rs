@@ -1,18 +1,23 @@
-//! Holds back a node without a cluster until it has found one that it may join.
+//! Holds back a node without a cluster until it has found one that it may join, and logs which
+//! cluster claims it meanwhile.
 //!
 //! A plain node does not join a cluster whose data is all encrypted, unless its settings allow that.
 //! The node itself asks the members, so the rule also holds in a cluster of an earlier release.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::KnownNode;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::v1::NodeStatusResponse;
+use coracle_proto::v1::{Claim, NodeStatusResponse};
 use coracle_server_control::{CommandTarget, PeerCommands};
+use coracle_server_diagnosis::ClaimAdvice;
 use futures_util::StreamExt;
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
+
+use super::context::NodeContext;
 
 /// Interval at which a node looks for members.
 const INTERVAL: Duration = Duration::from_millis(300);
@@ -20,30 +25,41 @@ const INTERVAL: Duration = Duration::from_millis(300);
 const STATUS_TIME: Duration = Duration::from_secs(5);
 /// Statuses requested at once. Each lists all replicas of its node, and one is often enough.
 const STATUSES_MAX: usize = 4;
-/// Time for the seeds to answer, before members that dial this node are logged as strangers.
-const SEED_TIME: Duration = Duration::from_secs(5);
+/// Time for which a claim must last before it is logged. A node usually joins sooner.
+const CLAIM_TIME: Duration = Duration::from_secs(3);
+
+impl NodeContext {
+    /// Returns the cluster that claims this node, while the node belongs to none.
+    pub(super) fn claim(&self) -> Option<Claim> {
+        self.transport.claim().filter(|_| self.data_dir.node_identity().is_none())
+    }
+
+    /// Logs the advice for each claim that lasts.
+    pub(super) async fn log_claims(&self) -> Infallible {
+        let (mut previous, mut logged) = (None, None);
+        loop {
+            sleep(CLAIM_TIME).await;
+            let claim = self.claim();
+            let state = claim.as_ref().map(|it| (it.cluster_id.clone(), it.is_joining));
+            if let Some(claim) = claim.filter(|_| state == previous && state != logged) {
+                tracing::warn!("{}", ClaimAdvice::of(&claim));
+                logged.clone_from(&state);
+            }
+            previous = state;
+        }
+    }
+}
 
 /// Returns once the node has found its cluster. With `needs_plain_member`, that cluster must also
 /// have a plain node with replicas.
 pub(super) async fn await_cluster(commands: &dyn PeerCommands, needs_plain_member: bool) {
-    let (mut dialled_since, mut has_warned, mut has_refused) = (None, false, false);
+    let mut has_refused = false;
     loop {
         let members = commands.seed_members();
-        if members.is_empty() {
-            if let Some(member) = commands.met_members().first()
-                && dialled_since.get_or_insert_with(Instant::now).elapsed() >= SEED_TIME
-                && !std::mem::replace(&mut has_warned, true)
-            {
-                tracing::warn!(
-                    member = member.peer_address,
-                    "a cluster dials this address, but cluster.join does not lead to it. To join \
-                     it, run in that cluster: coracle node add {}",
-                    commands.local_node().peer_address
-                );
+        if !members.is_empty() {
+            if !needs_plain_member {
+                return;
             }
-        } else if !needs_plain_member {
-            return;
-        } else {
             match is_encrypted(commands, members).await {
                 Some(false) => return,
                 Some(true) => {

@@ -18,8 +18,9 @@ use tokio::time::Instant;
 
 use super::context::NodeContext;
 use super::member::Member;
+use super::peer_statuses::{self, Answer};
 use super::planned_stops::PlannedStops;
-use super::problems::rounds_warning;
+use super::problems::{rounds_warning, space_warning};
 use crate::rpc::admin::{Operator, not_initialized};
 
 /// Time for a restarted meta group to elect a leader and spread its map.
@@ -63,15 +64,27 @@ impl Operator for NodeContext {
     }
 
     fn controller(&self) -> Result<Arc<Controller>, Fault> {
-        self.member().map(|member| member.controller.clone()).ok_or_else(self.not_serving())
+        self.member().map(|member| member.controller.clone()).ok_or_else(|| self.not_serving())
     }
 
     fn host(&self) -> Result<Arc<Host>, Fault> {
-        self.member().map(|member| member.host.clone()).ok_or_else(self.not_serving())
+        self.member().map(|member| member.host.clone()).ok_or_else(|| self.not_serving())
     }
 
     fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {
         self.transport.partition_from(nodes)
+    }
+
+    async fn status_of(&self, node: NodeId) -> Result<v1::NodeStatusResponse, Fault> {
+        if node.0 == 0 || node.0 == self.transport.local_node().node {
+            return Ok(self.status());
+        }
+        match peer_statuses::ask(&*self.commands(), node).await {
+            Answer::Status(status) => Ok(*status),
+            Answer::Refused | Answer::Silent => {
+                Err(Fault::new(Reason::Unreachable, format!("n{} has sent no status", node.0)))
+            }
+        }
     }
 
     fn status(&self) -> v1::NodeStatusResponse {
@@ -133,12 +146,15 @@ impl Operator for NodeContext {
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
                 let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
+                let waits = member.as_ref().map(|it| it.host.space_waits()).unwrap_or_default();
+                let own = own.chain(space_warning(&waits));
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
             vitals: Some(self.all_vitals()),
             remaining_data: member.as_deref().map(remaining_data),
             storage_key_id: self.parts.at_rest.encryption.key_id().unwrap_or_default().to_owned(),
+            claim: self.claim(),
         }
     }
 }
@@ -161,12 +177,12 @@ impl NodeContext {
         }
     }
 
-    /// Returns the builder of the error that says why this node does not serve yet.
-    pub(super) fn not_serving(&self) -> fn() -> Fault {
+    /// Builds the error that says why this node does not serve yet.
+    pub(super) fn not_serving(&self) -> Fault {
         match self.data_dir.node_identity() {
-            Some(_) if self.data_dir.is_unverified() => unverified_copy,
-            Some(_) => still_starting,
-            None => not_initialized,
+            Some(_) if self.data_dir.is_unverified() => unverified_copy(),
+            Some(_) => still_starting(),
+            None => not_initialized(self.claim()),
         }
     }
 

@@ -9,6 +9,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::types::NodeId;
 use coracle_server_control::IdentityStore;
+use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::response::to_pipeline;
 use coracle_storage::ReplicaId;
@@ -79,7 +80,10 @@ impl Inbound for PeerHandler {
                         ctx.transport.choose_cluster_of(&from);
                     }
                     let plan = probe.plan.then(|| ctx.data_dir.plan()).flatten();
-                    peer::CommandDone { body: plan.unwrap_or_default(), ..Default::default() }
+                    // This stops an init that another node would extend to this one.
+                    let error = ctx.claim().map(|claim| ClaimAdvice::of(&claim).to_string());
+                    let (body, error) = (plan.unwrap_or_default(), error.unwrap_or_default());
+                    peer::CommandDone { body, error, ..Default::default() }
                 }
                 (None, _) => peer::CommandDone {
                     error: "this node is still starting".to_owned(),

@@ -9,6 +9,7 @@ use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::shard_map::{Node, NodeState, ShardId, ShardMap};
 use coracle_proto::v1::NodeProblem;
 use coracle_raft::host::StalledApply;
+use coracle_raft::space_wait::SpaceWait;
 use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
 use coracle_server_base::rounds::FailingRound;
@@ -193,7 +194,7 @@ fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
     };
     let [lag, keep] = [*lag, *keep].map(span_of);
     let cause = match *has_gap && subscription.lag <= subscription.keep {
-        true => " to a restore, a full disk or a change log that was off".to_owned(),
+        true => " to a restore, a full disk or quota, or a change log that was off".to_owned(),
         false if problem == Problem::SubscriptionStalled => {
             format!(": a change has waited for {}", span_of(*stalled_for))
         }
@@ -213,6 +214,21 @@ pub(super) fn rounds_warning(failing: &[FailingRound]) -> Option<NodeProblem> {
         detail: failing.iter().map(describe).collect::<Vec<_>>().join("; "),
         next: format!("coracle doctor --explain {}", Problem::RoundFailing),
         shards: Vec::new(),
+    })
+}
+
+/// Returns one warning about all replicas that wait for disk space, if there are any.
+pub(super) fn space_warning(waits: &[SpaceWait]) -> Option<NodeProblem> {
+    let detail = match waits {
+        [] => return None,
+        [only] => only.to_string(),
+        [first, others @ ..] => format!("{first}; {} more of its replicas wait too", others.len()),
+    };
+    Some(NodeProblem {
+        name: Problem::WaitingForSpace.name().to_owned(),
+        detail,
+        next: format!("coracle doctor --explain {}", Problem::WaitingForSpace),
+        shards: waits.iter().map(|wait| wait.shard.0).collect(),
     })
 }
 

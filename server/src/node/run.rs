@@ -171,6 +171,11 @@ impl RunningNode {
         self.node.addresses()
     }
 
+    /// See [`Node::is_peer_address`].
+    pub async fn is_peer_address(&self, address: &str, timeout: Duration) -> bool {
+        self.node.is_peer_address(address, timeout).await
+    }
+
     /// See [`Node::trace`].
     pub fn trace(&self, sampler: Sampler) -> SpanQueue {
         self.node.trace(sampler)

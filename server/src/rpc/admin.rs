@@ -17,6 +17,7 @@ use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
 use coracle_server_base::identity::ClusterId;
 use coracle_server_control::{Controller, InitError, InitOptions};
+use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_security::access::{Caller, Need};
 use prost::Message;
 use tokio::time::Instant;
@@ -53,6 +54,9 @@ pub(crate) trait Operator: Send + Sync + 'static {
 
     /// Returns the node's status, from local state only.
     fn status(&self) -> v1::NodeStatusResponse;
+
+    /// Returns the status of a member, or for node 0 that of this node.
+    async fn status_of(&self, node: NodeId) -> Result<v1::NodeStatusResponse, Fault>;
 }
 
 /// The admin service of a node, with or without a cluster.
@@ -74,7 +78,7 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        administer(&request, Role::Monitor, async { Ok(self.0.status()) }).await
+        administer(&request, Role::Monitor, self.0.status_of(NodeId(request.get_ref().node))).await
     }
 
     async fn transfer_leader(
@@ -267,7 +271,7 @@ impl AdminService for Admin {
 
 impl Admin {
     async fn run_init(&self, args: &v1::InitRequest) -> Result<v1::InitResponse, Fault> {
-        let v1::InitRequest { shards, replicas, nodes, closed, .. } = *args;
+        let v1::InitRequest { shards, replicas, nodes, closed, force, .. } = *args;
         let continues = parse_continues(&args.continues)?;
         let unknown = |_| Fault::invalid("standby_of", "the primary must be a lower-case UUID");
         let standby_of = parse_continues(&args.standby_of).map_err(unknown)?;
@@ -276,7 +280,7 @@ impl Admin {
         let layout = layout.transpose().map_err(|why| Fault::new(Reason::InvalidArgument, why))?;
         let layout = layout.unwrap_or_default();
         let options =
-            InitOptions { shards, replicas, nodes, closed, continues, standby_of, layout };
+            InitOptions { shards, replicas, nodes, closed, continues, standby_of, layout, force };
         coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
         let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
         let (map, warnings) = result.map_err(init_fault)?;
@@ -364,8 +368,15 @@ fn role_for(only_reads: bool) -> Role {
 }
 
 /// Builds the error of a node that is not in a cluster.
-pub(crate) fn not_initialized() -> Fault {
-    let message = "this node has no cluster yet: run `coracle init` on one of the nodes, or start it with the seeds of a cluster";
+pub(crate) fn not_initialized(claim: Option<v1::Claim>) -> Fault {
+    let message = match claim {
+        Some(claim) => ClaimAdvice::of(&claim).to_string(),
+        None => {
+            "this node has no cluster yet: run `coracle init` on one of the nodes, or start it \
+                 with the seeds of a cluster"
+                .to_owned()
+        }
+    };
     Fault::new(Reason::NotInitialized, message).with_outcome(Outcome::NotApplied)
 }
 

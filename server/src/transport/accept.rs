@@ -101,6 +101,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, mut guest
 async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
     let connection = link.connection;
     let start_count = link.from.start_count;
+    *peer.dials_from.lock() = link.address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let registration = hub.gates.register(peer.node, connection, start_count, &hub.stop);
     peer.mark_connected();
     if let Some(session) = &link.session {

@@ -38,6 +38,8 @@ const REPLACED_BACKOFF: Duration = Duration::from_secs(60);
 /// exchange no heartbeats. It is attached to the next message; an idle connection sends one every
 /// half second.
 const FACTS_INTERVAL: Duration = Duration::from_millis(400);
+/// Names that are remembered as proven, more than a cluster has nodes. One more clears them.
+const PROVEN_NAMES_MAX: usize = 2048;
 
 impl Hub {
     /// Creates a peer for every known node.
@@ -136,9 +138,14 @@ fn is_replaced(hub: &Hub, peer: &Peer) -> bool {
     let runs = |node: NodeId| {
         peers.get(&node).and_then(|it| it.since_contact()).is_some_and(|age| age < REPLACED_AFTER)
     };
+    // An empty node counts as claimed only while it is dialled, and that must not come and go.
     let is_guarded = || {
         let address = hub.directory(|it| it.get(peer.node).map(|known| known.peer_address.clone()));
-        address.is_some_and(|address| hub.guarded.lock().contains(&address))
+        let empty = hub.directory(|directory| directory.unjoined(Instant::now()));
+        address.is_some_and(|address| {
+            hub.guarded.lock().contains(&address)
+                || empty.iter().any(|node| node.peer_address == address)
+        })
     };
     peer.since_contact().unwrap_or_else(|| peer.age()) >= REPLACED_AFTER
         && ((hub.handlers().events.has_left(peer.node) && !is_guarded())
@@ -167,14 +174,48 @@ async fn connect(
     let Some(address) = advertised() else {
         return Err(LinkError::Refused("the node was forgotten".into()).into());
     };
-    let link = handshake::dial(hub, &address, peer.node.0, connection).await?;
-    let closed = check_link(hub, peer, &link, &address)?;
+    let checked = |link: Link| check_link(hub, peer, &link, &address).map(|closed| (link, closed));
+    let dialled = handshake::dial(hub, &address, peer.node.0, connection).await;
+    let (link, closed) = match dialled.and_then(|link| Ok(checked(link)?)) {
+        Ok((link, closed)) => {
+            prove_name(hub, &address, &link);
+            (link, closed)
+        }
+        Err(failed) => {
+            let source = source_address(hub, peer, &address);
+            let Some(source) = source.filter(|it| Some(it) != failed.dialled.as_ref()) else {
+                return Err(failed);
+            };
+            let dialled = handshake::dial_one(hub, &source, peer.node.0, connection).await;
+            dialled.and_then(checked).map_err(|_| failed)?
+        }
+    };
     // A restarted node may answer at its old address. A connection to that would hide a wrong new
     // one until it breaks.
     if advertised() != Some(address) {
         return Err(LinkError::Replaced.into());
     }
     Ok((link, closed))
+}
+
+/// Records that an advertised address has led to a member, if it is a name.
+fn prove_name(hub: &Hub, advertised: &str, link: &Link) {
+    if link.address != advertised {
+        let mut names = hub.proven_names.lock();
+        if names.len() >= PROVEN_NAMES_MAX {
+            names.clear();
+        }
+        names.insert(advertised.to_owned(), link.address.clone());
+    }
+}
+
+/// Returns the address from which the peer is connected, for use while a cache has the old address
+/// of its name. A name that has never worked gets none: it may be wrong, which must not be hidden.
+/// Nor does a peer without a connection, whose address may be another process's by now.
+fn source_address(hub: &Hub, peer: &Peer, name: &str) -> Option<String> {
+    let port = hub.proven_names.lock().get(name)?.rsplit_once(':')?.1.to_owned();
+    let host = peer.dials_from.lock().clone()?;
+    hub.gates.lanes_of(peer.node).contains(&Connection::Control).then(|| format!("{host}:{port}"))
 }
 
 /// Checks that `link` leads to the peer's latest start. Returns the token that closes it.

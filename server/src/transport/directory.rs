@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::peer::{Hello, KnownNode};
+use coracle_proto::v1::Claim;
 use coracle_raft::types::NodeId;
 use coracle_server_base::release::Release;
 use tokio::time::Instant;
@@ -61,6 +62,8 @@ struct UnjoinedNode {
 struct JoinTarget {
     known: KnownNode,
     last_seen: Instant,
+    /// Its last handshake with this node. Gossip also lists dead members.
+    last_heard: Option<Instant>,
 }
 
 /// The known nodes.
@@ -175,6 +178,22 @@ impl Directory {
             Some(cluster) == self.chosen.as_ref() && now - target.last_seen < DISCOVERY_TTL
         });
         chosen.map(|(_, target)| target.known.clone()).collect()
+    }
+
+    /// Returns the cluster that claims this node: the chosen one, or else any that dials it.
+    pub(crate) fn claim(&self, now: Instant) -> Option<Claim> {
+        let is_fresh = |at: Instant| now - at < DISCOVERY_TTL;
+        let is_chosen = |cluster: &String| Some(cluster) == self.chosen.as_ref();
+        let fresh = self.join_targets.iter().filter(|(_, target)| is_fresh(target.last_seen));
+        let ((cluster, _), member) = fresh.min_by_key(|((cluster, _), target)| {
+            (!is_chosen(cluster), !target.last_heard.is_some_and(is_fresh))
+        })?;
+        Some(Claim {
+            cluster_id: cluster.clone(),
+            member_address: member.known.address.clone(),
+            peer_address: self.local.peer_address.clone(),
+            is_joining: is_chosen(cluster),
+        })
     }
 
     /// Chooses the cluster of a node that has just shaken hands, if it has one and this node none.
@@ -325,10 +344,13 @@ impl Directory {
             // An unverified copy has a higher start count than its original, and would displace it.
             let sender = from.iter().filter(|_| !hello.copied);
             // The sender comes last, because its gossip may list an earlier node at its address.
-            for known in hello.known.iter().chain(sender).filter(|known| known.node != 0) {
+            let gossip = hello.known.iter().map(|known| (known, None));
+            let members = gossip.chain(sender.map(|known| (known, Some(now))));
+            for (known, heard) in members.filter(|(known, _)| known.node != 0) {
                 if self.join_targets.len() < KNOWN_MAX {
                     let place = (hello.cluster_id.clone(), known.peer_address.clone());
-                    let target = JoinTarget { known: known.clone(), last_seen: now };
+                    let last_heard = heard.or_else(|| self.join_targets.get(&place)?.last_heard);
+                    let target = JoinTarget { known: known.clone(), last_seen: now, last_heard };
                     self.join_targets.insert(place, target);
                 }
             }
@@ -670,6 +692,25 @@ mod tests {
         assert!(directory.is_stranger(&stranger) && !directory.is_stranger(&member));
         directory.set_identity("c", NodeId(4));
         assert!(!directory.is_stranger(&member), "the handshake checks a member's cluster");
+    }
+
+    #[test]
+    fn a_claim_names_a_running_member_and_prefers_the_chosen_cluster() {
+        let (mut directory, now) = (directory(0), Instant::now());
+        let member = |id| KnownNode { address: format!("client{id}"), ..node(id, 1, id) };
+        let claim = |directory: &Directory, at| {
+            directory.claim(at).map(|it| (it.cluster_id + " " + &it.member_address, it.is_joining))
+        };
+        assert_eq!(claim(&directory, now), None);
+        for (sender, other) in [(2, 3), (3, 2)] {
+            let known = vec![member(1), member(other)];
+            directory.learn_hello(&Hello { known, ..hello(member(sender), 1) }, true, now);
+            assert_eq!(claim(&directory, now), Some(("c client2".to_owned(), false)));
+        }
+        directory.learn_hello(&Hello { cluster_id: "d".into(), ..hello(member(7), 0) }, true, now);
+        directory.choose_cluster_of(&member(7));
+        assert_eq!(claim(&directory, now), Some(("d client7".to_owned(), true)));
+        assert_eq!(claim(&directory, now + DISCOVERY_TTL), None);
     }
 
     #[test]

@@ -146,6 +146,8 @@ pub(crate) struct Hub {
     pub(crate) timing: OnceLock<Timing>,
     /// See [`PeerTransport::guard_seed`](super::PeerTransport::guard_seed).
     pub(crate) guarded: Mutex<BTreeSet<String>>,
+    /// The advertised names that have led to a member, each with the address that it had then.
+    pub(crate) proven_names: Mutex<BTreeMap<String, String>>,
     partition: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeSet<(String, String)>>,
     /// Peers' start histories loaded at startup.
@@ -178,6 +180,7 @@ impl Hub {
             leases: Leases::default(),
             timing: OnceLock::new(),
             guarded: Mutex::default(),
+            proven_names: Mutex::default(),
             partition: Mutex::new(BTreeSet::new()),
             refusals: Mutex::default(),
             restored_starts: Mutex::default(),

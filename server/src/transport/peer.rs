@@ -63,6 +63,8 @@ pub(crate) struct Peer {
     pub(crate) unreached: Mutex<Option<Vec<u64>>>,
     /// `None` unless the last dial of the control connection has failed.
     pub(crate) outage: Mutex<Option<Outage>>,
+    /// The host from which it has last dialled this node.
+    pub(crate) dials_from: Mutex<Option<String>>,
     /// Calls of [`Peer::suspect`].
     suspicions: AtomicU64,
 }
@@ -82,6 +84,7 @@ impl Peer {
             presented: Mutex::new(None),
             unreached: Mutex::new(None),
             outage: Mutex::new(None),
+            dials_from: Mutex::new(None),
             suspicions: AtomicU64::new(0),
         }
     }

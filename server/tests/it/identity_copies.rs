@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
-use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir, TRUST};
 use coracle_server_control::IdentityStore;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::RealFs;
@@ -41,6 +41,20 @@ fn copy(from: &Path, to: &Path) {
 
 fn is_suspect(dir: &Path) -> bool {
     open(dir).expect("opens").starts().is_unverified
+}
+
+#[test]
+fn trust_covers_only_the_next_start() {
+    let scratch = tempfile::tempdir().expect("a scratch directory");
+    let dir = |name: &str| scratch.path().join(name);
+    let _original = start(&dir("n3"));
+    copy(&dir("n3"), &dir("copy"));
+    assert!(is_suspect(&dir("copy")));
+    fs::write(dir("copy").join(TRUST), "").expect("written");
+    let trusted = start(&dir("copy"));
+    assert!(!trusted.starts().is_unverified);
+    copy(&dir("copy"), &dir("later"));
+    assert!(is_suspect(&dir("later")));
 }
 
 #[test]

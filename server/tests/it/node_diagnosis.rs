@@ -105,10 +105,15 @@ async fn a_node_diagnoses_before_init_and_without_a_quorum() {
     assert!(support.metrics.contains("\nprocess_start_time_seconds 1"), "{}", support.metrics);
 
     let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3, ..Default::default() };
-    let created = AdminServiceClient::new(channel).init(init).await.unwrap().into_inner();
+    let mut admin = AdminServiceClient::new(channel);
+    let created = admin.init(init).await.unwrap().into_inner();
     let all = until_heard(&mut client, 3).await;
     assert_eq!((all.cluster_id, all.nodes), (created.cluster_id, 3));
     assert_eq!(nodes[0].status().vitals.unwrap().disk_reserve_bytes, 64 << 20);
+    for node in 1..=3 {
+        let status = admin.node_status(v1::NodeStatusRequest { node }).await.unwrap().into_inner();
+        assert_eq!(status.node.unwrap().id, node, "one node asks the others");
+    }
 
     nodes[1].drain_and_stop(Instant::now() + LONG).await;
     nodes[2].stop().await;

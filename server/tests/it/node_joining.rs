@@ -66,8 +66,20 @@ async fn node_at_a_dead_members_address_joins_only_if_added() {
                 assert_eq!(added.into_inner().node.unwrap().id, 4, "n3 is the dead member");
             }
         } else {
+            let claim = nodes[2].status().claim.expect("the members dial it");
+            assert_eq!((&claim.cluster_id, claim.is_joining), (&old, false));
+            // No member dials this node, but its cluster would include the claimed one.
+            nodes.push(pods.start(3, ONLY_ITSELF).await.unwrap());
+            until("they meet", || (nodes[3].status().peers.len() == 1).then_some(())).await;
+            let init = v1::InitRequest { nodes: 1, ..Default::default() };
+            for pod in [2, 3] {
+                let mut admin = AdminServiceClient::connect(pods.url(pod)).await.unwrap();
+                let refused = admin.init(init.clone()).await.unwrap_err();
+                assert!(refused.message().contains("node add pod-2.test:7500"), "{refused}");
+            }
+            pods.stop(3, &nodes.remove(3)).await;
             let mut admin = AdminServiceClient::connect(pods.url(2)).await.unwrap();
-            admin.init(v1::InitRequest { nodes: 1, ..Default::default() }).await.unwrap();
+            admin.init(v1::InitRequest { force: true, ..init }).await.unwrap();
         }
         assert_eq!(joined(&nodes[2]).await == old, is_added);
     }
@@ -101,5 +113,8 @@ async fn plain_node_joins_a_mixed_cluster() {
     let mut nodes = form(&pods).await;
     nodes.push(pods.start(3, USUAL).await.unwrap());
     joined(&nodes[3]).await;
+    // Only addresses that fail this get the plain text of the check for mistaken seeds.
+    assert!(nodes[3].is_peer_address("pod-0.test:7500", JOIN_TIME).await);
+    assert!(!nodes[3].is_peer_address("pod-0.test:7400", JOIN_TIME / 10).await);
     stop(&pods, &nodes).await;
 }

@@ -172,6 +172,7 @@ async fn pod_with_an_empty_volume_is_not_strictly_ready_until_it_has_the_voters(
         nodes.push(pods.start(pod, setting).await.unwrap());
     }
     until("the nodes meet", || (nodes[0].status().peers.len() == 2).then_some(())).await;
+    assert_eq!(probed(&nodes[0]).until("/readyz?strict", "[-] strict").await, UNAVAILABLE);
     let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3, ..Default::default() };
     AdminServiceClient::connect(pods.url(0)).await.unwrap().init(init).await.unwrap();
     for node in &nodes {

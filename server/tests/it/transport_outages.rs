@@ -52,6 +52,32 @@ async fn nodes_connect_although_each_lookup_takes_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_moved_node_is_dialled_where_it_dials_from_only_if_its_name_has_worked() {
+    let net = MemoryNet::default();
+    net.set_name("n2:1", &["old:1"]);
+    let here = Node::start(&net, settings(known(1, 1), &[])).await;
+    let start = async |host: &str, own| {
+        let (net, address) = (net.host(host), format!("{host}:1"));
+        let listener = net.listen(&address).await.unwrap();
+        Node::start_on(net, listener, settings(own, &[known(1, 1)]))
+    };
+    let old = start("old", known(2, 1)).await;
+    here.reach(2).await;
+    old.stop().await;
+    net.links("n1", "old:1", |link| link.silent = true);
+    let (moved, began) = (start("new", known(2, 2)).await, Instant::now());
+    here.reach(2).await;
+    assert!(began.elapsed() < secs(2), "{:?}", began.elapsed());
+
+    moved.stop().await;
+    let mut misnamed = known(2, 3);
+    misnamed.peer_address = "typo:1".to_owned();
+    let _misnamed = start("new", misnamed).await;
+    sleep(secs(5)).await;
+    assert!(dial_error(&here).ends_with("at typo:1"), "{}", dial_error(&here));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_dial_names_the_name_server_or_the_address() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;

@@ -95,6 +95,8 @@ mutants! {
     ForgetsLease = "forgets-lease",
     /// A follower serves reads without asking the leader for a read index.
     FollowersDoNotAsk = "followers-do-not-ask",
+    /// A plain get shares the answer to a forwarded get of its key that was sent before it arrived.
+    JoinsSentGets = "joins-sent-gets",
     /// Session reads do not wait for the session mark.
     ForgetsSessions = "forgets-sessions",
     /// Bounded reads ignore their staleness bound.

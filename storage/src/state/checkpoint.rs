@@ -249,8 +249,13 @@ impl IncomingCheckpoint {
     pub fn check_space(fs: &dyn Fs, dir: &Path, bytes: u64) -> Result<(), Error> {
         let parent = dir.parent().unwrap_or(dir);
         let space = fs.space(parent).map_err(|error| Error::io(parent, error))?;
-        let headroom = (space.total_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
+        let headroom = IncomingCheckpoint::headroom_bytes(space.total_bytes);
         fs::check_space(fs, parent, bytes, headroom).map_err(|error| Error::io(dir, error))
+    }
+
+    /// Returns the space that a checkpoint must leave free on a disk of this size.
+    pub fn headroom_bytes(total_bytes: u64) -> u64 {
+        (total_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX)
     }
 
     /// Starts receiving into `dir`, removing its previous content. [`Error::Full`] leaves nothing

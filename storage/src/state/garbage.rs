@@ -241,6 +241,18 @@ fn sample_point(
     Ok(point)
 }
 
+/// Returns the [`sample_point`] among the `bytes` from `first` to `last`.
+pub(super) fn key_at(
+    first: &[u8],
+    last: &[u8],
+    bytes: u64,
+    (index, count): (u64, u64),
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+) -> Result<Vec<u8>, Error> {
+    let part = Part { first: first.to_vec(), last: last.to_vec(), bytes, garbage: 0 };
+    sample_point(&part, index, count, size_between)
+}
+
 /// Interpolates the key at `part`/`count` of the way from `first` to `last`.
 fn interpolate(first: &[u8], last: &[u8], index: u64, count: u64) -> Vec<u8> {
     let common = first.iter().zip(last).take_while(|(one, other)| one == other).count();

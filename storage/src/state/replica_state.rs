@@ -18,6 +18,7 @@ use crate::state::engine::{Engine, Engines, OpenState};
 use crate::state::filter::Filter;
 use crate::state::indexed_batch::IndexedBatch;
 use crate::state::key::{self, MetaName};
+use crate::state::old_versions::{self, OldVersions};
 use crate::state::prefetch::Prefetcher;
 use crate::state::read::Reader;
 use crate::state::read_speed::ReadSpeed;
@@ -206,6 +207,12 @@ impl ReplicaState {
     /// Returns the keyspaces with any data entry in the store, including dead ones.
     pub fn keyspaces(&self) -> Result<BTreeSet<u32>, Error> {
         sample::keyspaces(&*self.engine)
+    }
+
+    /// Estimates what a keyspace would free if its GC threshold rose from one version to another.
+    /// Reads a few MiB, or up to 64 values.
+    pub fn old_versions(&self, keyspace: u32, between: (u64, u64)) -> Result<OldVersions, Error> {
+        old_versions::estimate(&*self.engine, keyspace, between)
     }
 
     /// See [`Engine::garbage`].

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_client::admin::{ClusterOperation, ForRestore, Init, Initialized, Job};
+use coracle_client::admin::{ClusterOperation, Init, Initialized, Job};
 use coracle_client::{Client, Error, Outcome};
+use coracle_proto::v1;
 use coracle_server_diagnosis::{replacement_notices, running_gone_nodes};
 use serde::Serialize;
 
@@ -33,24 +34,27 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
-    let args::Init { nodes, shards, replicas, closed, continues, standby_of, key_files, layout } =
-        init;
-    let (layout, replicas) = layout.for_init(replicas);
+    let args::Init { nodes, shards, closed, force, continues, standby_of, key_files, .. } = init;
+    let (layout, replicas) = init.layout.for_init(init.replicas);
     let primary = match standby_of {
         Some(url) => Some(role::read_primary(url, key_files, output).await?),
         None => None,
     };
-    let (init, options) = (Init { shards, replicas, nodes }, ForRestore { closed, continues });
+    let (standby_of, hash_seed) = primary.clone().unwrap_or_default();
+    let further = v1::InitRequest {
+        closed: closed || primary.is_some(),
+        continues: continues.unwrap_or_default(),
+        standby_of,
+        hash_seed,
+        force,
+        ..Default::default()
+    };
+    let init = Init { shards, replicas, nodes };
     let started = Instant::now();
     let deadline = started + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
     let attempt = async {
         loop {
-            let result = match &primary {
-                Some((id, hash_seed)) => {
-                    client.admin().init_standby_with_layout(init, id, *hash_seed, &layout).await
-                }
-                None => client.admin().init_with_layout(init, options.clone(), &layout).await,
-            };
+            let result = client.admin().init_with_wire(init, &layout, further.clone()).await;
             match &result {
                 Err(error) if is_starting(error) && Instant::now() < deadline => {
                     tokio::time::sleep(CONNECT_BACKOFF).await;

@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, duration};
 
 use super::cluster_state::ClusterState;
-use super::node_lifecycle;
+use super::{node_lifecycle, node_trust};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -95,8 +95,10 @@ fn stat(node: &NodeView, cell: impl FnOnce(&NodeStats) -> String) -> String {
 
 /// Runs a `node` subcommand.
 pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
-    let Node::Ls { all, .. } = command else {
-        return node_lifecycle::run(command, global, output).await;
+    let all = match command {
+        Node::Ls { all, .. } => all,
+        Node::Trust { dir, cancel } => return node_trust::run(&dir, cancel, output),
+        command => return node_lifecycle::run(command, global, output).await,
     };
     let cluster = ClusterState::of(global).await?;
     let mut views = views(&cluster);

@@ -59,7 +59,7 @@ struct DryRunView {
 pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     match command {
-        Node::Ls { .. } => Ok(()),
+        Node::Ls { .. } | Node::Trust { .. } => Ok(()),
         Node::Log(log) => node_log::run(&client, log, output).await,
         Node::Add { address } => {
             let added = match client.admin().add_node(&address).await {
@@ -240,11 +240,11 @@ async fn preview_decommission(
     output.item("NodeHolds", &view, || {
         let DryRunView { leaders, voters, learners, state_bytes, .. } = &view;
         format!(
-            "n{node} would give up {} and {} ({}), and the leadership of {}",
+            "n{node} would give up {} and {} ({}), and {}",
             plural(*voters, "voter", "voters"),
             plural(*learners, "read replica", "read replicas"),
             bytes(*state_bytes),
-            plural(*leaders, "shard", "shards")
+            plural(*leaders, "leadership", "leaderships")
         )
     })
 }

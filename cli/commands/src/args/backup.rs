@@ -138,6 +138,9 @@ pub struct CreateBackup {
     /// Leave out no keyspace (default for a new backup)
     #[arg(long, conflicts_with = "without")]
     pub all_keyspaces: bool,
+    /// Begin even if another cluster still writes to this backup; restores then take the new series
+    #[arg(long)]
+    pub accept_alive: bool,
     /// Return as soon as the base has started
     #[arg(long)]
     pub no_wait: bool,

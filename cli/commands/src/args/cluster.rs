@@ -104,6 +104,17 @@ pub enum Node {
          coracle node log n3 debug --for 10m\n\nLibraries and the audit log keep their \
          configured levels. A later change replaces this one,\nand a restart ends it.")]
     Log(NodeLog),
+    /// Make a node on this machine accept its data directory unchecked at its next start
+    #[command(after_help = "Example:\n  \
+         coracle node trust /var/lib/coracle\n\nA last resort if copied or rolled-back \
+         directories leave no quorum. Acknowledged writes may be\nlost: see docs/operating.md.")]
+    Trust {
+        /// The node's data directory
+        dir: PathBuf,
+        /// Take it back before that start
+        #[arg(long)]
+        cancel: bool,
+    },
 }
 
 /// See [`Command::Shard`](super::Command::Shard).

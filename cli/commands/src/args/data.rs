@@ -45,7 +45,7 @@ pub struct SessionFile {
 pub struct Put {
     /// Key to write
     pub key: String,
-    /// Value; - reads standard input and @FILE reads a file, but not with --literal or after --
+    /// Value; - reads standard input and @FILE reads a file, but not with --literal
     #[arg(allow_hyphen_values = true, required_unless_present = "value_file")]
     pub value: Option<String>,
     /// Store the value as it is, even if it is - or starts with @

@@ -105,6 +105,9 @@ pub struct Init {
     /// File with a key that decrypts that backup; can be repeated [env: CORACLE_BACKUP_KEYS]
     #[arg(long = "key-file", value_name = "FILE", requires = "standby_of")]
     pub key_files: Vec<std::path::PathBuf>,
+    /// Form a new cluster even if another one dials these nodes, or their seeds lead to one
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// See [`Command::Config`](super::Command::Config).

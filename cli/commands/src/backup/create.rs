@@ -46,7 +46,8 @@ pub(super) async fn run(
     let before = find().await.map_err(|error| Failure::call("list the backups", &error))?;
     let before = before.map(|backup| backup.settings);
     let settings = settings(&args, to.as_ref(), before.as_ref())?;
-    if before.as_ref().is_none_or(|it| settings.continuous && !it.continuous) {
+    let begins_series = before.as_ref().is_none_or(|it| settings.continuous && !it.continuous);
+    if begins_series && !args.accept_alive {
         check_unused(&settings, output).await?;
     }
     let backup = backups.create(&settings).await.map_err(|error| {
@@ -105,7 +106,7 @@ async fn check_unused(settings: &BackupSettings, output: &Output) -> Result<(), 
     let Some(url) = url.ok().filter(crate::world::has_credentials) else { return Ok(()) };
     let Ok(bucket) = crate::world::open_bucket(&url) else { return Ok(()) };
     let next = "give this cluster's backup another --to or another name; if it replaces that \
-                cluster, stop that one first";
+                cluster, stop that one first, or pass --accept-alive";
     alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))
 }
 

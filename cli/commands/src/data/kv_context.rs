@@ -9,6 +9,7 @@ use crate::args::{Addressing, Encoding, Global};
 use crate::context::{EnvVars, Target, resolve};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
+use crate::quote::printable;
 use crate::state;
 
 /// The client, keyspace and session of a command.
@@ -60,7 +61,17 @@ impl<'a> KvContext<'a> {
     pub(super) fn not_found(&self, keys: &[Bytes]) -> Failure {
         let names: Vec<String> = keys.iter().map(|key| self.quoted(key)).collect();
         let what = format!("no key {} in keyspace {}", names.join(", "), self.keyspace.name());
-        Failure::new(Exit::NotFound, what)
+        let next = keys.iter().find_map(|key| self.escape_hint(key));
+        Failure { next, ..Failure::new(Exit::NotFound, what) }
+    }
+
+    /// Returns advice for a key that was given without an encoding, and looks like one from `scan`.
+    pub(super) fn escape_hint(&self, key: &[u8]) -> Option<String> {
+        let has_escapes = encoding::unescape(key).is_ok_and(|meant| meant != key);
+        (has_escapes && self.addressing.encoding.is_none()).then(|| {
+            let key = printable(&String::from_utf8_lossy(key));
+            format!("{key} is read as it is; for a key that scan printed, add --encoding escape")
+        })
     }
 }
 

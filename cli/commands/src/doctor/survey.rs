@@ -45,27 +45,37 @@ enum Answer {
 }
 
 impl Survey {
-    /// Asks each node as soon as its address is known, so that a silent seed delays no other.
+    /// Asks the seeds and their cluster. If they are empty, that is the cluster which claims them.
     pub(super) async fn take(client: &Client, seeds: &[String], global: &Global) -> Survey {
+        let mut survey = Survey::default();
+        survey.ask_from(client, seeds, global).await;
+        let claim = survey.reports.values().find_map(|report| report.status.claim.clone());
+        if let Some(claim) = claim.filter(|_| survey.map.is_none()) {
+            survey.ask_from(client, &[claim.member_address], global).await;
+        }
+        survey
+    }
+
+    /// Asks each node as soon as its address is known, so that a silent seed delays no other.
+    async fn ask_from(&mut self, client: &Client, seeds: &[String], global: &Global) {
         let admin = client.admin().diagnosis();
         let both = |at: &String| [Question::Map(at.clone()), Question::Report(at.clone())];
-        let (mut survey, first) = (Survey::default(), seeds.iter().flat_map(both).collect());
+        let first = seeds.iter().flat_map(both).collect();
         let receive = |answer| {
             match answer {
                 Answer::Map(None) => {}
                 Answer::Map(Some(map)) => {
-                    survey.learn(*map);
-                    return survey.members().flat_map(|node| both(&node.address)).collect();
+                    self.learn(*map);
+                    return self.members().flat_map(|node| both(&node.address)).collect();
                 }
                 Answer::Report(address, report) => match *report {
-                    Ok(report) => drop(survey.reports.insert(address, report)),
-                    Err(miss) => drop(survey.misses.insert(address, miss)),
+                    Ok(report) => drop(self.reports.insert(address, report)),
+                    Err(miss) => drop(self.misses.insert(address, miss)),
                 },
             }
             Vec::new()
         };
         ask_all(first, |question| ask(&admin, question, global.timeout), receive).await;
-        survey
     }
 
     fn learn(&mut self, map: v1::ShardMap) {
@@ -105,7 +115,18 @@ impl Survey {
             candidates.push(Diagnosis::from_wire(diagnose(&snapshot).to_response()));
         }
         let best = candidates.into_iter().max_by_key(|diagnosis| self.rank(diagnosis))?;
-        Some(unless_blind(best, address))
+        Some(self.with_claimed_nodes(unless_blind(best, address)))
+    }
+
+    /// Adds the findings of the empty nodes that a cluster claims, which its members do not ask.
+    fn with_claimed_nodes(&self, mut diagnosis: Diagnosis) -> Diagnosis {
+        let claimed = self.reports.values().filter(|report| report.status.claim.is_some());
+        for finding in claimed.flat_map(|report| &report.diagnosis).flat_map(|it| &it.findings) {
+            if diagnosis.findings.iter().all(|listed| listed.evidence != finding.evidence) {
+                diagnosis.findings.push(finding.clone());
+            }
+        }
+        diagnosis
     }
 
     /// Orders diagnoses by how much they know. Among equals the worse one wins: the other may be
@@ -221,6 +242,18 @@ mod tests {
         ];
         let ranks = ascending.map(|diagnosis| survey().rank(&diagnosis));
         assert!(ranks.is_sorted_by(|lower, higher| lower < higher), "{ranks:?}");
+    }
+
+    #[test]
+    fn a_claimed_node_adds_its_finding_once_to_that_of_the_members() {
+        let mut survey = survey();
+        for address in ["seed:1", "x:1"] {
+            let claim = Some(v1::Claim::default());
+            let status = v1::NodeStatusResponse { claim, ..Default::default() };
+            let report = Report { status, diagnosis: Ok(diagnosis("", 0, 1, 1)) };
+            survey.reports.insert(address.to_owned(), report);
+        }
+        assert_eq!(survey.with_claimed_nodes(diagnosis("c", 2, 2, 0)).findings.len(), 1);
     }
 
     #[test]

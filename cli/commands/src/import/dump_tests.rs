@@ -122,6 +122,16 @@ async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
 }
 
 #[tokio::test]
+async fn a_repeated_key_does_not_end_a_batch() {
+    let mut bench = Testbed::new().await;
+    (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 4_096);
+    let text: String = (0..3_000).map(|line| format!("{:04}\t{}\n", line / 3, line % 3)).collect();
+    assert_eq!(bench.import(&text).await.unwrap().records, 3_000);
+    assert!(bench.cluster.counts().writes < 1_500, "{:?}", bench.cluster.counts());
+    assert_eq!(bench.keys().await, Vec::from_iter((0..1_000).map(|key| format!("{key:04}=2"))));
+}
+
+#[tokio::test]
 async fn records_travel_in_batches_once_an_upgrade_is_finalized() {
     for (version, writes) in [(5, 1..2_500), (4, 5_000..6_000)] {
         let mut bench = Testbed::new().await;
@@ -392,6 +402,23 @@ async fn members_of_json_lines_keep_their_text() {
     ] {
         let what = bench.import(line).await.unwrap_err().what;
         assert!(what.contains("dump:1") && what.contains(why), "{what}");
+    }
+}
+
+#[tokio::test]
+async fn the_typed_ids_and_times_of_mongoexport_are_read() {
+    let mut bench = Testbed::new().await;
+    let table = &mut bench.options.table;
+    (table.key_column, table.value_column) = (column("_id"), column("v"));
+    table.expires_column = column("end");
+    let lines = r#"{"_id":{"$oid":"5ca4bbcea2dd94ee58162a68"},"v":{"$numberInt":"1"}}
+        {"_id": { "$numberLong": "7" },"v":"b","end":{"$date":{"$numberLong":"LATER"}}}"#;
+    let lines = lines.replace("LATER", &(bench.cluster.now_ms() + 3_600_000).to_string());
+    assert_eq!(bench.import(&lines).await.unwrap().expiring, 1);
+    assert_eq!(bench.keys().await, [r#"5ca4bbcea2dd94ee58162a68={"$numberInt":"1"}"#, "7=b"]);
+    for id in [r#"{"day":"1"}"#, r#"{"$oid":"1","day":2}"#, r#"[{"$oid":"1"}]"#] {
+        let failure = bench.import(&format!(r#"{{"_id":{id},"v":1}}"#)).await.expect_err(id);
+        assert!(failure.what.contains("string or a number"), "{failure:?}");
     }
 }
 

@@ -11,6 +11,10 @@ use super::record::{Lifetime, Record, parse_json};
 /// Names that an error lists, which keeps it to a line or two.
 const NAMES_MAX: usize = 12;
 
+/// The types of Extended JSON whose content is the value's usual text.
+const MONGODB_TYPES: &[&str] =
+    &["$oid", "$uuid", "$date", "$numberInt", "$numberLong", "$numberDouble", "$numberDecimal"];
+
 /// The members that make a record.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
@@ -54,17 +58,30 @@ impl Members {
             find(name)?
                 .ok_or_else(|| format!("the object has no member {name}, only: {}", list(names())))
         };
-        let key = require(&self.key)?;
+        let key = unwrapped(require(&self.key)?);
         if !matches!(key.first(), Some(b'"' | b'-' | b'0'..=b'9')) {
             return Err(format!("the key in {} must be a string or a number", self.key));
         }
         let value = self.value.as_deref().map_or(Ok(line.trim_ascii()), require)?;
-        let lifetime = match self.expires.as_deref().map(find).transpose()?.flatten() {
+        let lifetime = match self.expires.as_deref().map(find).transpose()?.flatten().map(unwrapped)
+        {
             None | Some(b"null") => Lifetime::Forever,
             Some(text) => Lifetime::parse(&bytes(text)?)?,
         };
         Ok(Record { key: bytes(key)?, value: bytes(value)?, lifetime })
     }
+}
+
+/// Returns the content of a typed value of MongoDB's Extended JSON, such as `{"$oid":"…"}` or
+/// `{"$date":{"$numberLong":"…"}}`, and any other value as it is.
+fn unwrapped(mut text: &[u8]) -> &[u8] {
+    while text.starts_with(b"{")
+        && let [(name, content)] = &json_head::members(text)[..]
+        && MONGODB_TYPES.contains(&name.as_str())
+    {
+        text = content;
+    }
+    text
 }
 
 /// Returns the content of a JSON string, or the text of any other JSON value.

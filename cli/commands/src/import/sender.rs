@@ -1,5 +1,6 @@
 //! Sends an import's records at the cluster's pace: in batches where it can, and otherwise singly.
 
+use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coracle_client::{Error, ErrorKind, Keyspace, Operation, Outcome};
@@ -8,6 +9,7 @@ use tokio::time::Instant;
 
 use super::record::{Lifetime, Record};
 use crate::batcher::{Batcher, Sent};
+use crate::failure::{Exit, exit_of};
 use crate::pace::{Pace, Turn};
 
 /// Backoff after the client's own retries have failed.
@@ -47,22 +49,36 @@ impl Sender {
         Sender { keyspace: keyspace.clone(), batcher: Batcher::new(keyspace.clone()), pace }
     }
 
-    /// Writes records with different keys concurrently. Returns their results in the same order.
+    /// Writes records concurrently, and returns their results in the same order. Of a key's
+    /// records, it writes only the last that has not expired and that the cluster accepts.
     pub(super) async fn write(&self, records: &[Record]) -> Vec<RecordResult> {
-        let groups = self.group(records);
-        let writes: Vec<_> = groups.iter().map(|group| self.write_group(group)).collect();
-        let written = join_all(writes).await;
+        let (mut due, previous) = last_of_each_key(records);
         let mut results: Vec<RecordResult> = vec![Err(None); records.len()];
-        for ((at, _), result) in groups.iter().flatten().zip(written.into_iter().flatten()) {
-            results[*at] = result;
+        while !due.is_empty() {
+            let groups = self.group(records, &std::mem::take(&mut due));
+            let writes: Vec<_> = groups.iter().map(|group| self.write_group(group)).collect();
+            let written = join_all(writes).await;
+            let now_ms = now_ms(&self.keyspace);
+            for ((at, _), result) in groups.iter().flatten().zip(written.into_iter().flatten()) {
+                let earlier = std::iter::successors(previous[*at], |at| previous[*at]);
+                match &result {
+                    Ok(RecordStatus::Expired) => due.extend(previous[*at]),
+                    Err(Some(error)) if exit_of(error) == Exit::Usage => due.extend(previous[*at]),
+                    Ok(_) => earlier
+                        .for_each(|at| results[at] = Ok(status_at(records[at].lifetime, now_ms).0)),
+                    // The saved position must not pass a record whose replacement is missing.
+                    Err(_) => earlier.for_each(|at| results[at].clone_from(&result)),
+                }
+                results[*at] = result;
+            }
         }
         results
     }
 
-    /// Groups the records, each with its index.
-    fn group<'a>(&self, records: &'a [Record]) -> Vec<Vec<(usize, &'a Record)>> {
+    /// Groups the records with the indexes `due`, each with its index.
+    fn group<'a>(&self, records: &'a [Record], due: &[usize]) -> Vec<Vec<(usize, &'a Record)>> {
         let records_max = self.pace.limit().div_ceil(BATCHES_IN_FLIGHT_MIN);
-        let records = records.iter().enumerate();
+        let records = due.iter().map(|at| (*at, &records[*at]));
         self.batcher.group(records, records_max, |(_, it)| (&it.key[..], it.value.len()))
     }
 
@@ -119,6 +135,15 @@ impl Sender {
         }
         Err(last_error)
     }
+}
+
+/// Returns the index of each key's last record, and for each record that of its key's previous one.
+fn last_of_each_key(records: &[Record]) -> (Vec<usize>, Vec<Option<usize>>) {
+    let mut last = HashMap::with_capacity(records.len());
+    let previous = records.iter().enumerate().map(|(at, it)| last.insert(&it.key, at)).collect();
+    let mut last: Vec<usize> = last.into_values().collect();
+    last.sort_unstable();
+    (last, previous)
 }
 
 /// Returns the puts of a group's live records, and each record's result if they are applied.
@@ -242,6 +267,28 @@ mod tests {
         let too_long = Lifetime::For(coracle_proto::limits::TTL_MAX * 2);
         let results = write(&sender, &[Lifetime::Forever, too_long, Lifetime::Forever]).await;
         assert_eq!(results, [Ok(Stored), Err(ErrorKind::TooLarge), Ok(Stored)]);
+    }
+
+    #[tokio::test]
+    async fn only_the_last_good_record_of_a_key_is_written() {
+        let cluster = FakeCluster::shape().shards(1).start();
+        let sender = sender(&cluster, PATIENCE).await;
+        let too_long = Lifetime::For(coracle_proto::limits::TTL_MAX * 2);
+        let lifetimes = [Lifetime::Forever, Lifetime::Forever, Lifetime::Over, too_long];
+        let record = |(at, lifetime): (usize, Lifetime)| Record {
+            key: "a".into(),
+            value: at.to_string().into(),
+            lifetime,
+        };
+        let records: Vec<Record> = lifetimes.into_iter().enumerate().map(record).collect();
+        let statuses = async |records| -> Vec<_> {
+            sender.write(records).await.into_iter().map(Result::ok).collect()
+        };
+        assert_eq!(statuses(&records[..]).await, [Some(Stored), Some(Stored), Some(Expired), None]);
+        assert_eq!(methods(&cluster), ["put"]);
+        assert_eq!(sender.keyspace.get("a").await.unwrap().unwrap().value, "1");
+        cluster.refuse(1, Refusal::new("DISK_FULL"));
+        assert_eq!(statuses(&records[..2]).await, [None, None], "neither counts as progress");
     }
 
     #[tokio::test]

@@ -1,7 +1,8 @@
 //! Writes an import's records concurrently, in file order per key, and advances the saved position.
 //!
-//! Consecutive records with different keys form a round, which `sender` divides among the shards. A
-//! round has as many records as may be in flight, or those that have been read, if they are fewer.
+//! Consecutive records form a round, which `sender` divides among the shards. A round has as many
+//! records as may be in flight, or those that have been read, if they are fewer. Rounds that share
+//! a key run one after the other.
 
 use std::collections::HashSet;
 use std::io;
@@ -49,11 +50,11 @@ struct InFlight {
     bytes: usize,
     /// The round that starts next.
     next: Round,
-    /// The keys of all these rounds.
+    /// The keys of the started rounds.
     keys: HashSet<Bytes>,
 }
 
-/// Consecutive records with different keys.
+/// Consecutive records.
 #[derive(Default)]
 struct Round {
     places: Vec<Place>,
@@ -188,8 +189,7 @@ impl<'a> ImportRun<'a> {
         match checked {
             Ok(record) => {
                 // Writes to the same key must not race: the later record in the file wins.
-                while !self.in_flight.keys.insert(record.key.clone()) {
-                    self.start_round();
+                while self.in_flight.keys.contains(&record.key) {
                     let completed = self.in_flight.rounds.next().await;
                     self.complete(completed.expect("an in-flight key has a pending round"))?;
                 }
@@ -211,6 +211,7 @@ impl<'a> ImportRun<'a> {
         }
         self.in_flight.records += round.places.len();
         self.in_flight.bytes += round.bytes;
+        self.in_flight.keys.extend(round.records.iter().map(|record| record.key.clone()));
         let sender = self.sender.clone();
         self.in_flight.rounds.push_back(Box::pin(async move {
             let results = sender.write(&round.records).await;

@@ -18,3 +18,4 @@ affinity:
       nodeSelectorTerms: [{matchExpressions: [{key: ssd, operator: Exists}]}]
 monitoring: {enabled: true, rules: false, dashboard: false}
 standby: {follow: "s3://bucket/west/main", flags: [--key-file=/etc/coracle/backup/key]}
+restore: {from: "s3://bucket/west/main", flags: [--all]}

@@ -4,6 +4,7 @@ imagePullSecrets: [{name: registry}]
 credentials: coracle-node
 bootstrap: true
 replicas: 5
+rolloutGuard: true
 stopDelaySeconds: 45
 persistence: {size: 1Ti, storageClass: fast}
 nodeSelector: {pool: storage}

@@ -146,9 +146,11 @@ async fn any_key_and_value_survive_a_shell_script() {
         }
         "$0" keyspace create copy >/dev/null
         put_all default
-        for value in @notes -; do
-            "$0" put -- --help "$value" </dev/null && exit 1
-        done
+        "$0" put -- --help @missing && exit 1
+        printf %s -- >dashes
+        "$0" put -- --help @dashes >/dev/null
+        "$0" put -- --help - <dashes >/dev/null
+        "$0" delete '\xff' >/dev/null
         "$0" scan | put_all copy
         "$0" get -- - | "$0" put -k copy --value-file - -- - >/dev/null
         "$0" scan -k copy"#;
@@ -158,5 +160,9 @@ async fn any_key_and_value_survive_a_shell_script() {
     shell.envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "LD_LIBRARY_PATH"));
     let done = finish(shell, rows.as_bytes()).await;
     assert_eq!(crate::offline::text(&done.stdout), rows, "{done:?}");
+    let said = crate::offline::text(&done.stderr);
+    for note in ["nothing was written", "read from the file dashes", "add --encoding escape"] {
+        assert!(said.contains(note), "{said}");
+    }
     bench.stop().await;
 }

@@ -19,6 +19,7 @@ mod sources;
 mod third_party;
 mod tree;
 mod versions;
+mod workflows;
 
 /// Panics with the rule and its violations, if there are any.
 #[track_caller]

@@ -146,6 +146,12 @@ impl<'a> Model<'a> {
                 entity.ended.extend(written.or(read_at).map(|version| (call.ended_us, version)));
                 entity.began.extend(written.map(|version| (call.began_us, version)));
             }
+            // A replica may serve a write before its writer knows of it.
+            let ModelOp::Get { found, .. } = &call.act else { continue };
+            for (key, entry) in found {
+                let entity = model.entities.entry(entity_of(key)).or_default();
+                entity.ended.extend(entry.as_ref().map(|entry| (call.ended_us, entry.version)));
+            }
         }
         for Entity { ended, began, .. } in model.entities.values_mut() {
             ended.sort_unstable();

@@ -67,6 +67,9 @@ pub(super) async fn run(
         }
     }
     let checked = load.finish(&test.testbed.cluster, &dir).await?;
+    if closed.findings.is_empty() && checked.found.is_empty() {
+        closed.findings.extend(test.testbed.run_epilogue().await.err());
+    }
     // This kills the nodes, and unmounts their disks.
     drop(test);
     closed.operations = checked.operations;

@@ -32,7 +32,34 @@ pub fn coracle_command(program: &Path) -> Command {
     command
 }
 
+/// Parts of the arguments that two nodes cannot share.
+const UNSHARED: [&str; 5] =
+    ["--data-dir=", "--zone=", "--join=", "advertise", "observability.audit="];
+
 impl Process {
+    /// Returns a process like this one, at the same IP address, with these ports for clients, peers
+    /// and HTTP. `own` names its data directory `dir`, its zone, and whom it joins.
+    pub(super) fn twin(&self, own: [String; 3], dir: PathBuf, ports: [u16; 3]) -> Process {
+        let shared = |words: &[String]| -> Vec<String> {
+            let is_shared = |word: &&String| !UNSHARED.iter().any(|part| word.contains(part));
+            words.iter().filter(is_shared).cloned().collect()
+        };
+        let host = self.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let [address, peer, http] = ports.map(|port| format!("{host}:{port}"));
+        Process {
+            program: self.program.clone(),
+            args: shared(&self.args).into_iter().chain(own).collect(),
+            flags: shared(&self.flags),
+            variables: self.variables.clone(),
+            log: dir.with_extension("log"),
+            dir,
+            address,
+            peer,
+            http,
+            child: None,
+        }
+    }
+
     pub(super) fn signal(&self, signal: Signal) -> Result<(), String> {
         let child = self.child.as_ref().ok_or("the node is not running")?;
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);

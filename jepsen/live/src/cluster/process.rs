@@ -245,6 +245,23 @@ impl Cluster {
         }
     }
 
+    /// Starts an empty node in `zone`, on the machine and with the command of a running one. That is
+    /// one of the same zone if there is any, because its flags may name a region.
+    pub(crate) async fn add_twin(&mut self, zone: &str) -> Result<usize, String> {
+        let (at, zone) = (self.nodes.len(), format!("--zone={zone}"));
+        let running = || self.nodes.iter().filter(|node| node.child.is_some());
+        let model = running().max_by_key(|node| node.args.contains(&zone)).ok_or("no node runs")?;
+        let join: Vec<&str> = running().map(|node| node.peer.as_str()).collect();
+        let dir = self.dir.as_deref().unwrap_or(self.scratch.path()).join(format!("twin-{at}"));
+        let own =
+            [format!("--data-dir={}", dir.display()), zone, format!("--join={}", join.join(","))];
+        let ports = free_ports(3).map_err(|error| format!("free ports: {error}"))?;
+        let twin = model.twin(own, dir, [0, 1, 2].map(|number| ports[number].port()));
+        self.nodes.push(twin);
+        self.nodes[at].start()?;
+        self.wait_listening(at).await.map(|()| at)
+    }
+
     /// Adds a process with its own environment, configured to join the existing nodes.
     /// [`Cluster::restart`] starts it; the caller checks whether it joins.
     pub fn add_with_env(&mut self, node_env: NodeEnv) -> usize {

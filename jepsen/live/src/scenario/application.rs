@@ -93,7 +93,7 @@ async fn steps(operator: Operator, options: &Options, seed: u64) -> Result<bool,
     let is_vacuous = timeline.is_empty() && !faults.is_empty();
     let code = ended?;
     let is_used = cluster.proxies().is_used();
-    let are_nodes_well = cluster.finish();
+    let are_nodes_well = cluster.finish().await;
     Ok(verdict(code, is_used, is_vacuous)? && are_nodes_well)
 }
 

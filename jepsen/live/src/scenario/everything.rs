@@ -42,7 +42,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         println!("seed {}, files in {}", opts.seed, operator.root.display());
         let mut testbed = extras::start(operator, opts.seed).await?;
         let steps = all_steps(&mut testbed).await;
-        Ok(testbed.finish(steps))
+        Ok(testbed.finish(steps).await)
     })
 }
 

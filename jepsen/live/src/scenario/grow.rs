@@ -82,7 +82,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
             let svg = testbed.extras.readings.svg();
             fs::write(path, svg).map_err(|error| format!("{}: {error}", path.display()))?;
         }
-        Ok(testbed.finish(steps))
+        Ok(testbed.finish(steps).await)
     })
 }
 

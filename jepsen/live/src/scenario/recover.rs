@@ -69,7 +69,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
             let setup = Setup { nodes, shards: SHARDS, settings, ..Setup::default() };
             let mut testbed = Testbed::start(operator, setup, ()).await?;
             let steps = all_steps(&mut testbed).await;
-            Ok(testbed.finish(steps))
+            Ok(testbed.finish(steps).await)
         };
         passed &= in_directory("recover", opts.servers.program.clone(), None, scenario)?;
     }

@@ -66,7 +66,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
     let passed = in_directory("regions", program.clone(), dir, async |operator| {
         let mut testbed = extras::start(operator, round_trip, voters).await?;
         let steps = run_under_load(&mut testbed, &old).await;
-        Ok(testbed.finish(steps))
+        Ok(testbed.finish(steps).await)
     })?;
     let Some(previous) = old.last().filter(|_| passed) else { return Ok(passed) };
     let dir = dir.map(|dir| dir.join("upgrade"));

@@ -59,7 +59,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
         let setup = pods.setup(&operator.root, &options.stop_delay);
         let mut testbed = Testbed::start(operator, setup, ()).await?;
         let done = steps(&mut testbed, pods, options.rounds, &python(options, dir)).await;
-        Ok(testbed.finish(done))
+        Ok(testbed.finish(done).await)
     })
 }
 

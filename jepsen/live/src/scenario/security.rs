@@ -106,7 +106,7 @@ async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bo
         None => Ok(()),
     };
     let is_load_right = stopped.is_ok_and(|report| verdict(&report));
-    Ok(testbed.finish(forgotten) && is_load_right)
+    Ok(testbed.finish(forgotten).await && is_load_right)
 }
 
 /// Runs the selected parts as far as they need the load. Returns the values to be forgotten.

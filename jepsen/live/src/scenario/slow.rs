@@ -83,7 +83,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         let mut testbed = Slowed::with_faults(operator, &settings).await?;
         let steps = measure(&mut testbed, case, lasts, &mut report).await;
         let healed = testbed.heal().await;
-        Ok(testbed.finish(steps.and(healed)))
+        Ok(testbed.finish(steps.and(healed)).await)
     });
     match passed {
         Ok(true) => report.send(),

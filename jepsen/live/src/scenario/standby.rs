@@ -104,7 +104,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         if let Some(exit) = testbed.extras.cluster.unexpected_exit() {
             steps = Err(format!("west: {exit}\n{}", steps.err().unwrap_or_default()));
         }
-        Ok(testbed.finish(steps))
+        Ok(testbed.finish(steps).await)
     })
 }
 

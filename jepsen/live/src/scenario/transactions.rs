@@ -66,7 +66,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         let mut load = Load::start(&testbed, opts.seed).await?;
         let faults = disturb(&mut testbed, &mut load, opts.kills).await;
         let checked = load.check(&mut testbed).await;
-        Ok(testbed.finish(faults.and(checked)))
+        Ok(testbed.finish(faults.and(checked)).await)
     })
 }
 

@@ -53,7 +53,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
         let load = CheckedLoad::start(testbed.cluster.client(), SHAPE).await?;
         let steps = run_phases(&mut testbed, &load).await;
         testbed.stop_load(load).await;
-        Ok(testbed.finish(steps))
+        Ok(testbed.finish(steps).await)
     })
 }
 

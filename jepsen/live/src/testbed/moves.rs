@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 use crate::cluster::process::{Cluster, http_get};
 
+pub use coracle_jepsen_check::epilogue::middle;
+
 /// Polling interval.
 const POLL: Duration = Duration::from_millis(100);
 /// Interval between progress lines of an operation.
@@ -172,12 +174,6 @@ pub async fn halve(client: &Client, shard: ShardId) -> Result<(), String> {
     let arcs = arcs(client).await?;
     let (start, end) = *arcs.get(&shard).ok_or_else(|| format!("shard {shard} is gone"))?;
     split(client, shard, SplitAt::Position(middle(start, end))).await
-}
-
-/// Returns the midpoint of an arc.
-pub fn middle(start: u64, end: u64) -> u64 {
-    // An end of 0 is 2^64, and an arc may be the whole ring.
-    start.wrapping_add(end.wrapping_sub(start).wrapping_sub(1) / 2 + 1)
 }
 
 /// Merges two adjacent shards.

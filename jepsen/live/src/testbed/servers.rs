@@ -61,7 +61,7 @@ impl Servers {
         in_directory(name, self.program.clone(), None, async move |operator| {
             let mut testbed = Testbed::start(operator, setup, ()).await?;
             let done = steps(&mut testbed).await;
-            Ok(testbed.finish(done))
+            Ok(testbed.finish(done).await)
         })
     }
 }

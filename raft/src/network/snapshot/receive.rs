@@ -1,18 +1,18 @@
 //! Receives a snapshot: takes a slot, writes the chunks, and verifies the files.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::state::{IncomingCheckpoint, Manifest};
-use coracle_storage_env::{Failpoint, Fs};
+use coracle_storage_env::Failpoint;
 use tokio::time::Instant;
 
 use super::{CheckpointDir, Receiving, Snapshot, SnapshotData, Snapshots};
 use crate::job::blocking;
 use crate::room::SnapshotRoom;
+use crate::space_wait::Work;
 use crate::types::{SnapshotMeta, Vote};
 
 /// Poll interval while waiting for chunk writes to finish.
@@ -36,8 +36,27 @@ impl Snapshots {
         if !is_free && self.slots.receive.available_permits() == 0 {
             return Err(NO_RECEIVE_SLOT.to_owned());
         }
-        let (fs, store_path) = (self.fs.clone(), self.store_path.clone());
-        blocking(&*self.exec, move || check_space(&*fs, &store_path, bytes, room)).await?
+        self.check_space(bytes, room).await
+    }
+
+    /// Checks that a snapshot of `bytes` fits beside the store, and notes if it must wait.
+    async fn check_space(&self, bytes: u64, room: SnapshotRoom) -> Result<(), String> {
+        let (fs, dir) = (self.fs.clone(), self.store_path.clone());
+        let checked = blocking(&*self.exec, move || {
+            let space = fs.space(dir.parent().unwrap_or(&dir)).map_err(|it| it.to_string())?;
+            let fits = room.check(bytes, space.free_bytes).and_then(|()| {
+                let fits = IncomingCheckpoint::check_space(&*fs, &dir, bytes);
+                fits.map_err(|error| format!("waiting for disk space: {error}"))
+            });
+            Ok::<_, String>((fits, IncomingCheckpoint::headroom_bytes(space.total_bytes)))
+        });
+        let (fits, headroom) = checked.await??;
+        let needed_bytes = bytes.saturating_add(headroom.saturating_sub(room.reserve_bytes));
+        match &fits {
+            Ok(()) => self.space.end(),
+            Err(why) => self.space.note(Work::Snapshot { needed_bytes }, why),
+        }
+        fits
     }
 
     /// Starts receiving. Preempts a transfer from the same or an older leader: a leader sends one
@@ -63,10 +82,10 @@ impl Snapshots {
         path.push(format!(".incoming-{}", self.next_incoming.fetch_add(1, Ordering::Relaxed)));
         let dir =
             Arc::new(CheckpointDir::new(self.fs.clone(), self.exec.clone(), path.into(), None));
+        let manifest = Manifest::decode(&dir.path, &manifest).map_err(|it| it.to_string())?;
+        self.check_space(manifest.bytes(), room).await?;
         let (fs, into) = (self.fs.clone(), dir.clone());
         let incoming = blocking(&*self.exec, move || {
-            let manifest = Manifest::decode(&into.path, &manifest).map_err(|it| it.to_string())?;
-            check_space(&*fs, &into.path, manifest.bytes(), room)?;
             IncomingCheckpoint::begin(fs, &into.path, manifest).map_err(|it| it.to_string())
         });
         let incoming = incoming.await??;
@@ -130,12 +149,6 @@ impl Snapshots {
         received.map_err(|error| error.to_string())?;
         Ok(Snapshot { meta, snapshot: SnapshotData::Received(dir) })
     }
-}
-
-/// Checks that a snapshot of `bytes` fits beside `dir`. Blocks.
-fn check_space(fs: &dyn Fs, dir: &Path, bytes: u64, room: SnapshotRoom) -> Result<(), String> {
-    room.check(bytes, || Ok(fs.space(dir.parent().unwrap_or(dir))?.free_bytes))?;
-    IncomingCheckpoint::check_space(fs, dir, bytes).map_err(|error| error.to_string())
 }
 
 /// Checks that a leader with `vote` may preempt the current transfer.

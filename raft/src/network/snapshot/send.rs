@@ -2,13 +2,13 @@
 
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::ReplicaId;
-use coracle_storage::state::Manifest;
+use coracle_storage::state::{Engine, Manifest};
 use coracle_storage_env::fs::{Fs, OpenMode, read_exact_at};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -98,16 +98,9 @@ impl Snapshots {
         let slot = match self.acquire_slot(transport, to, vote, bytes).await {
             Ok(slot) => slot,
             Err(why) => {
-                tracing::info!(node = to.node.0, shard = %to.shard, %why, "snapshot transfer postponed");
+                let store = checkpoint.source.clone();
                 drop(checkpoint);
-                let mut pause = OFFER_PAUSE;
-                loop {
-                    tokio::time::sleep(pause).await;
-                    if self.acquire_slot(transport, to, vote, bytes).await.is_ok() {
-                        return Err(format!("{why}; ready to retry"));
-                    }
-                    pause = (pause * 2).min(OFFER_PAUSE_MAX);
-                }
+                return Err(self.repeat_offer(transport, (to, vote), store, bytes, why).await);
             }
         };
         *attempts += 1;
@@ -148,6 +141,38 @@ impl Snapshots {
                 Ok(vote)
             }
             other => Err(refusal_reason(other)),
+        }
+    }
+
+    /// Repeats a refused offer of `bytes` until it is accepted, and returns the error that makes
+    /// openraft try again. The offered size follows that of the `store`, so that deletes help.
+    async fn repeat_offer(
+        &self,
+        transport: &dyn Transport,
+        (to, vote): (Address, Vote),
+        store: Option<Weak<dyn Engine>>,
+        bytes: u64,
+        mut why: String,
+    ) -> String {
+        let size = || Some(store.as_ref()?.upgrade()?.approximate_bytes());
+        let (first_size, mut pause, mut logged) = (size(), OFFER_PAUSE, String::new());
+        loop {
+            // The amounts, which follow the colon, differ each time.
+            let cause = why.split(':').next().unwrap_or_default();
+            if cause != logged {
+                tracing::info!(node = to.node.0, shard = %to.shard, %why, "snapshot transfer postponed");
+                cause.clone_into(&mut logged);
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(OFFER_PAUSE_MAX);
+            // Only the change counts: an estimate below the files' size would be accepted at once,
+            // and cost a checkpoint at every attempt.
+            let sizes = size().zip(first_size);
+            let bytes = sizes.map_or(bytes, |(now, first)| (bytes + now).saturating_sub(first));
+            match self.acquire_slot(transport, to, vote, bytes).await {
+                Ok(_) => return format!("{why}; ready to retry"),
+                Err(latest) => why = latest,
+            }
         }
     }
 

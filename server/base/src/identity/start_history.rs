@@ -127,6 +127,21 @@ impl StartHistory {
         Ok(starts)
     }
 
+    /// Removes `STARTS` and then the file `marker`, if that exists. Durable when it returns.
+    pub(super) fn forget_if_trusted(fs: &dyn Fs, dir: &Path, marker: &str) -> Result<(), Error> {
+        if !exists(fs, &dir.join(marker))? {
+            return Ok(());
+        }
+        tracing::warn!("accepting the data directory unchecked, as coracle node trust has asked");
+        for path in [dir.join(STARTS), dir.join(marker)] {
+            if exists(fs, &path)? {
+                let removed = fs.remove_file(&path).and_then(|()| fs.sync_dir(dir));
+                removed.map_err(|error| Error::io(&path, error))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Creates the history of a directory that has none after start `start_count`: it comes from
     /// the first release, or an operator removed the file to accept the data on disk.
     pub(super) fn beginning_after(start_count: u64) -> StartHistory {

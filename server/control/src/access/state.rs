@@ -64,7 +64,8 @@ impl AccessControl {
         ages.into_iter().map(|(issuer, age)| (issuer, age.as_secs_f64())).collect()
     }
 
-    /// Returns a warning for each issuer whose keys this node failed to fetch.
+    /// Returns a warning for each issuer whose keys this node failed to fetch, and for each exceeded
+    /// quota. Only the controller has any.
     pub fn warnings(&self) -> Vec<v1::NodeProblem> {
         let warning = |(issuer, why)| v1::NodeProblem {
             name: "issuer_unreachable".to_owned(),
@@ -72,7 +73,9 @@ impl AccessControl {
             next: "make the issuer reachable from every node".to_owned(),
             shards: Vec::new(),
         };
-        self.observed.lock().refresher.failures().into_iter().map(warning).collect()
+        let (policy, observed) = (self.access.policy(), self.observed.lock());
+        let issuers = observed.refresher.failures().into_iter().map(warning);
+        issuers.chain(observed.quota_warnings(&policy.limits)).collect()
     }
 }
 
@@ -128,6 +131,25 @@ impl ObservedAccess {
         let is_over = |(keyspace, quota): &(u32, u64)| stored.get(keyspace) > Some(quota);
         Some(quotas(limits).filter(is_over).map(|(keyspace, _)| keyspace).collect())
     }
+
+    fn quota_warnings(&self, limits: &[v1::Limit]) -> Vec<v1::NodeProblem> {
+        let stored = self.stored();
+        let warning = |limit: &v1::Limit| {
+            let (keyspace, quota) = (limit.keyspace.as_ref()?, limit.stored_bytes);
+            let bytes = stored.get(&keyspace.id).filter(|bytes| quota > 0 && **bytes > quota)?;
+            Some(v1::NodeProblem {
+                name: "quota_exceeded".to_owned(),
+                detail: format!(
+                    "keyspace {} takes no new data: it stores {bytes} bytes, and limit {} allows \
+                     {quota}",
+                    keyspace.name, limit.name
+                ),
+                next: "coracle doctor --explain quota_exceeded".to_owned(),
+                shards: Vec::new(),
+            })
+        };
+        limits.iter().filter_map(warning).collect()
+    }
 }
 
 /// Lists the quotas, each with its keyspace.
@@ -151,7 +173,9 @@ mod tests {
         assert_eq!(observed.over_quota(&limits), Some(vec![]));
         observed.record_sizes([size(2, 41)].into_iter(), |_, _| true);
         assert_eq!(observed.over_quota(&limits), Some(vec![2]), "s1 has no leader");
+        assert_eq!(observed.quota_warnings(&limits).len(), 1);
         observed.record_sizes([size(2, 99)].into_iter(), |_, shard| shard == 2);
         assert_eq!(observed.over_quota(&limits), Some(vec![]), "s1 was merged into s2");
+        assert_eq!(observed.quota_warnings(&limits), []);
     }
 }

@@ -216,6 +216,7 @@ impl Controller {
             Ok(apply(records))
         });
         let applied = applied.await?;
+        log_messages(&before, &applied.operations);
         self.operation_failpoints(&before, &applied.operations).await;
         self.publisher.publish(&applied.map).await;
         Ok(applied)
@@ -511,4 +512,13 @@ fn to_member_state(member: &v1::MemberStatus, timing: coracle_raft::lease::Timin
         && u128::from(member.lag_ms) <= timing.stretch(CAUGHT_UP_LAG, 2).as_millis();
     // The lag of a learner that has never responded is unknown.
     MemberState::Learner { caught_up: member.matched_index > 0 && within_lag }
+}
+
+/// Logs what operations have begun to wait for, such as disk space, or why they have failed.
+fn log_messages(before: &Operations, after: &Operations) {
+    for v1::ClusterOperation { id, message, .. } in &after.list {
+        if !message.is_empty() && before.find(*id).is_none_or(|old| old.message != *message) {
+            tracing::info!("operation {id}: {message}. Next: coracle operation watch {id}");
+        }
+    }
 }

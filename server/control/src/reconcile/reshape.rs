@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, KeyspaceId, NodeId};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::decide::reshape::{Action, Precondition, ReshapeChange, ReshapeFacts};
 use coracle_server_planner::decide::{merge_step, reshape_records, reshape_step};
@@ -475,20 +475,10 @@ fn nth_target(hint: Option<u64>, voters: impl Iterator<Item = u64>, attempt: usi
     targets.get(attempt % targets.len().max(1)).copied()
 }
 
-/// Attaches the keyspaces' entity rules, read after the command's epoch. A merge also copies
-/// tombstones and old versions of deleted keyspaces, so these need a rule too. Any rule works,
-/// since they are never read.
+/// Attaches the entity rules of the map's keyspaces, read after the command's epoch. A keyspace
+/// that has left the map needs none: nobody reads its remains, and a merge does not copy them.
 fn with_rules(command: peer::Reshape, records: &RecordSet) -> peer::Reshape {
-    let live: BTreeSet<u32> = records.map.keyspaces.iter().map(|it| it.id).collect();
-    let ids = DEFAULT_KEYSPACE.0 + 1..records.ids.next_keyspace;
-    let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
-    let deleted = ids.filter(|id| !live.contains(id)).map(|id| v1::Keyspace {
-        id,
-        name: Keyspace::deleted_name(KeyspaceId(id)),
-        entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
-        ..Default::default()
-    });
-    let keyspaces = records.map.keyspaces.iter().cloned().chain(deleted);
+    let keyspaces = records.map.keyspaces.iter();
     peer::Reshape {
         keyspaces: keyspaces.map(|keyspace| keyspace.encode_to_vec().into()).collect(),
         hash_seed: records.map.hash_seed,
@@ -513,16 +503,14 @@ mod tests {
     }
 
     #[test]
-    fn deleted_keyspaces_get_a_rule_too() {
+    fn rules_do_not_grow_with_the_ids_that_a_recovery_skips() {
         let mut records = testing::records(std::iter::empty(), 3);
         let keyspace =
             |id, name: &str| v1::Keyspace { id, name: name.into(), ..Default::default() };
         records.map.keyspaces = vec![keyspace(1, "default"), keyspace(3, "orders")];
-        records.ids.next_keyspace = 5;
+        records.ids.next_keyspace = 1_000_004;
         let sent = with_rules(peer::Reshape::default(), &records).keyspaces.into_iter();
         let sent = sent.map(|bytes| v1::Keyspace::decode(bytes).expect("a keyspace"));
-        let sent: Vec<(u32, String)> = sent.map(|it| (it.id, it.name)).collect();
-        let wanted = [(1, "default"), (3, "orders"), (2, "_deleted-2"), (4, "_deleted-4")];
-        assert_eq!(sent, wanted.map(|(id, name)| (id, name.to_owned())));
+        assert_eq!(sent.take(3).collect::<Vec<_>>(), records.map.keyspaces);
     }
 }

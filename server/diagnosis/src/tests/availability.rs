@@ -314,6 +314,10 @@ fn init_is_suggested_only_to_a_node_that_knows_no_cluster() {
     snapshot.nodes.insert(0, v1::NodeStatusResponse::default());
     assert_eq!(found(&snapshot), ["not_initialized"]);
     assert_eq!(first(&snapshot).command, "coracle init");
-    status(&mut snapshot, 0).peers.push(v1::PeerStatus { node: 1, ..Default::default() });
-    assert_eq!(first(&snapshot).command, "");
+    for (is_joining, command) in [(true, ""), (false, "coracle node add a:2 --endpoints b:1")] {
+        let (peer_address, member_address) = ("a:2".to_owned(), "b:1".to_owned());
+        let claim = v1::Claim { peer_address, member_address, is_joining, ..Default::default() };
+        status(&mut snapshot, 0).claim = Some(claim);
+        assert_eq!(first(&snapshot).command, command);
+    }
 }

@@ -68,7 +68,9 @@ fn an_unreachable_issuer_raises_the_same_alert_under_any_controller() {
 
 #[test]
 fn what_several_leaders_report_of_the_feed_is_one_finding() {
-    for name in ["subscription_not_held", "dead_letters", "queue_late", "dead_tasks"] {
+    for name in
+        ["subscription_not_held", "dead_letters", "queue_late", "dead_tasks", "quota_exceeded"]
+    {
         let mut snapshot = cluster(3);
         for node in [1, 2] {
             status(&mut snapshot, node).warnings.push(node_problem(name, "the same"));

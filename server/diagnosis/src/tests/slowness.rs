@@ -11,6 +11,16 @@ fn depose(snapshot: &mut Snapshot) {
 }
 
 #[test]
+fn a_wait_for_space_explains_a_lag() {
+    let mut snapshot = cluster(3);
+    lag(&mut snapshot, 3, 20_000);
+    let wait = node_problem("waiting_for_space", "shard 1 cannot receive a copy");
+    status(&mut snapshot, 3).warnings.push(wait);
+    assert_eq!(found(&snapshot), ["waiting_for_space n3: replica_lagging n3"]);
+    assert!(first(&snapshot).advice.starts_with("free or add disk space on n3"));
+}
+
+#[test]
 fn a_starved_node_is_the_cause_of_its_symptoms() {
     let mut snapshot = cluster(3);
     let vitals = vitals_of(&mut snapshot, 3);

@@ -4,6 +4,7 @@
 //! `planning` supplies the moves; `operations` advances them.
 
 mod start;
+mod in_place;
 mod repair;
 mod full_disks;
 mod prune_nodes;
@@ -187,7 +188,8 @@ pub fn balancer_status(
         );
         let lost = observed.damaged.len();
         if lost > 0 {
-            reasons.push(format!("{lost} replicas are damaged: they are replaced first"));
+            let fault = "are damaged or lack the disk space to catch up";
+            reasons.push(format!("{lost} replicas {fault}: they are replaced first"));
         }
         v1::BalancerState::Starting
     } else if let Some(why) = auto_split::balance_delay(records, observed, now) {

@@ -228,7 +228,7 @@ fn disk_stall(
         Some((node.id, u64::try_from(usage).unwrap_or(u64::MAX)))
     };
     (wanted > planned.copies()).then(|| Stall::DisksFull {
-        shards: wanted - planned.copies(),
+        replicas: wanted - planned.copies(),
         fill_max: settings.fill_max,
         nodes: tight.into_iter().filter_map(full).collect(),
     })

@@ -14,8 +14,8 @@ use std::time::Duration;
 use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::model::{
-    ClusterView, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep, ShardPlacement,
-    ShardView, Spread, Stall, Transfer, Voter,
+    ClusterView, Groups, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep,
+    ShardPlacement, ShardView, Spread, Stall, Transfer, Voter,
 };
 pub use state::PlanError;
 use state::{PlanChecker, ShardState};
@@ -283,16 +283,16 @@ impl<'a> PlanChecker<'a> {
         let error = |what| Err(PlanError::Stalls { what });
         let alive = || states.values().filter(|state| !self.quorum_lost(state.shard));
         let few = |state: &&ShardState| self.possible(state.shard).0 < self.settings.voters();
-        let few = alive().filter(few).count();
-        let (mut lost, mut reported_few) = (BTreeSet::new(), 0);
+        let few: Groups = alive().filter(few).map(|state| state.shard.id).collect();
+        let (mut lost, mut reported_few) = (BTreeSet::new(), Groups::default());
         let mut holding: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let mut leaderless = 0;
+        let mut leaderless = Groups::default();
         for stall in &self.plan.stalls {
             match stall {
                 Stall::QuorumLost { shard } => drop(lost.insert(*shard)),
-                Stall::TooFewNodes { shards, .. } => reported_few = *shards,
+                Stall::TooFewNodes { groups, .. } => reported_few = *groups,
                 Stall::NotEmptied { node, replicas } => drop(holding.insert(*node, *replicas)),
-                Stall::NoEligibleLeader { shards } => leaderless = *shards,
+                Stall::NoEligibleLeader { groups } => leaderless = *groups,
                 Stall::RegionShort { .. } => return Err(PlanError::Stalls { what: "regions" }),
                 // Depends on the search path. The final replica counts show whether it must be
                 // reported.
@@ -316,7 +316,8 @@ impl<'a> PlanChecker<'a> {
         let has_leader = |state: &&ShardState| {
             state.voters.keys().any(|node| self.role(*node) == NodeRole::Serving)
         };
-        if !holding.is_empty() || leaderless != alive().filter(|state| !has_leader(state)).count() {
+        let unled = alive().filter(|state| !has_leader(state)).map(|state| state.shard.id);
+        if !holding.is_empty() || leaderless != unled.collect::<Groups>() {
             return error("shards without an eligible leader");
         }
         Ok(())

@@ -12,7 +12,7 @@ use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::assignment::{Assignment, Item};
 use super::flow::optimize;
-use super::model::{ClusterView, Goal, NodeRole, PlanSettings, ShardView, Stall};
+use super::model::{ClusterView, Goal, Groups, NodeRole, PlanSettings, ShardView, Stall};
 use super::replicas::{NodeIndex, quorum_lost};
 
 /// An idle shard counts as the mean load divided by this, so that idle leaders are spread too.
@@ -71,12 +71,13 @@ pub(super) fn choose(
             result.leaders.insert(candidate.shard, nodes.views[leader].id);
         }
     }
-    let leaderless = candidates
+    let groups: Groups = candidates
         .iter()
         .filter(|candidate| candidate.eligible.is_empty() && !candidate.quorum_lost)
-        .count();
-    if leaderless > 0 {
-        result.stalls.push(Stall::NoEligibleLeader { shards: leaderless });
+        .map(|candidate| candidate.shard)
+        .collect();
+    if groups != Groups::default() {
+        result.stalls.push(Stall::NoEligibleLeader { groups });
     }
     result
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use coracle_proto::shard_map::{Epoch, NodeId, NodeState, ReplicaId, ShardId};
+use coracle_proto::shard_map::{Epoch, META_SHARD, NodeId, NodeState, ReplicaId, ShardId};
 
 /// Default node weight.
 pub const WEIGHT_ONE: u16 = 1_000;
@@ -287,6 +287,15 @@ pub struct Spread {
     pub load: u64,
 }
 
+/// A number of groups. It counts the meta group apart, which users do not take for a shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Groups {
+    /// Number of data shards.
+    pub shards: usize,
+    /// Whether the meta group is among them.
+    pub has_meta: bool,
+}
+
 /// A goal that the plan cannot reach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stall {
@@ -296,8 +305,8 @@ pub enum Stall {
         wanted: usize,
         /// Replicas possible for the worst affected shard.
         possible: usize,
-        /// Number of affected shards.
-        shards: usize,
+        /// The affected groups.
+        groups: Groups,
     },
     /// Too few nodes of a region are eligible for its voters.
     RegionShort {
@@ -305,13 +314,13 @@ pub enum Stall {
         region: String,
         /// Its voters per shard in the layout.
         wanted: usize,
-        /// Number of affected shards.
-        shards: usize,
+        /// The affected groups.
+        groups: Groups,
     },
     /// Replicas cannot be placed because all eligible disks would exceed the limit.
     DisksFull {
-        /// Number of affected shards.
-        shards: usize,
+        /// Number of replicas that wait.
+        replicas: usize,
         /// The limit, in thousandths.
         fill_max: u32,
         /// The full nodes and their usage, in thousandths.
@@ -331,8 +340,8 @@ pub enum Stall {
     },
     /// Shards have no voter on a node that may lead.
     NoEligibleLeader {
-        /// Number of affected shards.
-        shards: usize,
+        /// The affected groups.
+        groups: Groups,
     },
 }
 
@@ -454,20 +463,45 @@ impl fmt::Display for Percent {
     }
 }
 
+impl FromIterator<ShardId> for Groups {
+    fn from_iter<I: IntoIterator<Item = ShardId>>(ids: I) -> Groups {
+        ids.into_iter().fold(Groups::default(), |groups, id| match id == META_SHARD {
+            true => Groups { has_meta: true, ..groups },
+            false => Groups { shards: groups.shards + 1, ..groups },
+        })
+    }
+}
+
+impl Groups {
+    /// Names the groups, followed by the form of a verb that agrees with them.
+    fn with_verb(self, singular: &str, plural: &str) -> String {
+        match (self.shards, self.has_meta) {
+            (0, true) => format!("the meta group {singular}"),
+            (1, false) => format!("1 shard {singular}"),
+            (1, true) => format!("1 shard and the meta group {plural}"),
+            (shards, true) => format!("{shards} shards and the meta group {plural}"),
+            (shards, false) => format!("{shards} shards {plural}"),
+        }
+    }
+}
+
 /// Describes the problem and its remedy.
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Stall::TooFewNodes { wanted, possible, shards } => write!(
+            Stall::TooFewNodes { wanted, possible, groups } => write!(
                 f,
-                "{shards} shards get fewer than {wanted} replicas: only {possible} nodes may hold them. Add nodes"
+                "{} fewer than {wanted} replicas: only {possible} nodes may hold them. Add nodes",
+                groups.with_verb("gets", "get")
             ),
-            Stall::RegionShort { region, wanted, shards } => write!(
+            Stall::RegionShort { region, wanted, groups } => write!(
                 f,
-                "{shards} shards get fewer than {wanted} voters in region {region}. Add nodes there, or see coracle ring set"
+                "{} fewer than {wanted} voters in region {region}. Add nodes there, or see coracle ring set",
+                groups.with_verb("gets", "get")
             ),
-            Stall::DisksFull { shards, fill_max, nodes } => {
-                write!(f, "{shards} shards wait for disk space:")?;
+            Stall::DisksFull { replicas, fill_max, nodes } => {
+                let wait = if *replicas == 1 { "replica waits" } else { "replicas wait" };
+                write!(f, "{replicas} {wait} for disk space:")?;
                 for (at, (node, fill)) in nodes.iter().enumerate() {
                     let comma = if at == 0 { "" } else { "," };
                     write!(f, "{comma} the disk of n{node} is {} full", Percent(*fill))?;
@@ -483,8 +517,8 @@ impl fmt::Display for Stall {
                 f,
                 "shard {shard} has lost its quorum: its members cannot change before a majority is back"
             ),
-            Stall::NoEligibleLeader { shards } => {
-                write!(f, "{shards} shards have no voter on a node that may lead")
+            Stall::NoEligibleLeader { groups } => {
+                write!(f, "{} no voter on a node that may lead", groups.with_verb("has", "have"))
             }
         }
     }

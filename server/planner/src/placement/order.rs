@@ -71,9 +71,9 @@ pub(super) fn order(
     }
     voters.values_mut().for_each(|voters| voters.sort_unstable());
     let full: BTreeSet<NodeId> = blocked.iter().filter_map(|change| change.to).collect();
-    let blocked: BTreeSet<ShardId> = blocked.iter().map(|change| change.shard).collect();
     let full = full.iter().filter_map(|node| nodes.index(*node)).map(|at| nodes.views[at]);
     let stall = (!blocked.is_empty()).then(|| disks_full(blocked.len(), full, settings));
+    let blocked: BTreeSet<ShardId> = blocked.iter().map(|change| change.shard).collect();
     OrderedMoves { moves, voters, blocked, stall }
 }
 

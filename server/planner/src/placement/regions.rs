@@ -31,8 +31,8 @@ pub(super) fn choose(
         }
         let settings = PlanSettings { replicas: *replicas, ..settings.clone() };
         if part.nodes.is_empty() {
-            let (region, shards) = (region.clone(), view.shards.len());
-            all.stalls.push(Stall::RegionShort { region, wanted: *replicas, shards });
+            let (region, groups) = (region.clone(), view.shards.iter().map(|it| it.id).collect());
+            all.stalls.push(Stall::RegionShort { region, wanted: *replicas, groups });
             continue;
         }
         let chosen = choose_among(&part, &settings, pinned, frozen);
@@ -42,8 +42,8 @@ pub(super) fn choose(
         all.lower_bound += chosen.lower_bound;
         all.extra_copies += chosen.extra_copies;
         all.stalls.extend(chosen.stalls.into_iter().filter_map(|stall| match stall {
-            Stall::TooFewNodes { wanted, shards, .. } => {
-                Some(Stall::RegionShort { region: region.clone(), wanted, shards })
+            Stall::TooFewNodes { wanted, groups, .. } => {
+                Some(Stall::RegionShort { region: region.clone(), wanted, groups })
             }
             Stall::QuorumLost { .. } | Stall::NotEmptied { .. } => None,
             other => Some(other),

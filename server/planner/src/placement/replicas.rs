@@ -302,15 +302,13 @@ fn stalls(
     let lost = shards.iter().zip(by_role).filter(|(_, by_role)| by_role.quorum_lost);
     let mut stalls: Vec<Stall> =
         lost.map(|(shard, _)| Stall::QuorumLost { shard: shard.id }).collect();
-    let alive = assignment.items.iter().zip(by_role).filter(|(_, by_role)| !by_role.quorum_lost);
-    let possible: Vec<usize> = alive.map(|(item, _)| item.needed + item.pinned.len()).collect();
-    let few = possible.iter().copied().filter(|possible| *possible < settings.voters());
-    if let Some(possible) = few.clone().min() {
-        stalls.push(Stall::TooFewNodes {
-            wanted: settings.voters(),
-            possible,
-            shards: few.count(),
-        });
+    let all = assignment.items.iter().zip(shards).zip(by_role);
+    let alive = all.filter(|(_, by_role)| !by_role.quorum_lost);
+    let possible = alive.map(|((item, shard), _)| (item.needed + item.pinned.len(), shard.id));
+    let few = possible.filter(|(possible, _)| *possible < settings.voters());
+    if let Some((possible, _)) = few.clone().min() {
+        let groups = few.map(|(_, shard)| shard).collect();
+        stalls.push(Stall::TooFewNodes { wanted: settings.voters(), possible, groups });
     }
     let waiting = (0..assignment.items.len())
         .filter(|item| assignment.items[*item].nodes.len() < assignment.items[*item].needed);
@@ -322,7 +320,9 @@ fn stalls(
                 .any(|item| assignment.admits(*item, *node) && !assignment.fits(*item, *node))
         };
         let full = (0..nodes.views.len()).filter(full);
-        stalls.push(disks_full(waiting.len(), full.map(|node| nodes.views[node]), settings));
+        let items = waiting.iter().map(|item| &assignment.items[*item]);
+        let replicas = items.map(|item| item.needed - item.nodes.len()).sum();
+        stalls.push(disks_full(replicas, full.map(|node| nodes.views[node]), settings));
     }
     stalls.extend(not_emptied(chosen, nodes));
     stalls
@@ -340,7 +340,7 @@ pub(super) fn not_emptied(chosen: &ChosenVoters, nodes: &NodeIndex) -> Vec<Stall
 
 /// Builds the stall for full nodes, with their current usage.
 pub(super) fn disks_full<'a>(
-    shards: usize,
+    replicas: usize,
     nodes: impl Iterator<Item = &'a NodeView>,
     settings: &PlanSettings,
 ) -> Stall {
@@ -350,7 +350,7 @@ pub(super) fn disks_full<'a>(
         Some((node.id, u64::try_from(fill).unwrap_or(u64::MAX)))
     };
     Stall::DisksFull {
-        shards,
+        replicas,
         fill_max: settings.fill_max,
         nodes: nodes.filter_map(full).collect(),
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
@@ -48,7 +49,8 @@ impl Router {
             shares.push((share, keyspace, share_bytes));
         }
         for (share, keyspace, share_bytes) in &shares {
-            charge(rights, share, *keyspace, *share_bytes)?;
+            let charged = charge(rights, share, *keyspace, *share_bytes);
+            charged.map_err(|fault| self.name_holders(fault, KeyspaceId(*keyspace)))?;
         }
         let keyspace_ids: Vec<u32> = request.items.iter().map(|item| ids[&item.keyspace]).collect();
         let _turn = self.take_turn(rights, keyspace_ids[0], bytes, ctx).await?;

@@ -202,7 +202,9 @@ impl Router {
         let (shard, keyspace) = (group.shard(), KeyspaceId(write.keyspace));
         self.check_writable(map, group, keyspace, growth_of(map, write))?;
         let checked = check_ranges(group, write, deadline).await;
-        checked.map_err(|error: ServeError| self.to_api_error(map, shard, group, error))?;
+        checked.map_err(|error: ServeError| {
+            self.name_holders(self.to_api_error(map, shard, group, error), keyspace)
+        })?;
         self.sample_writes(shard, keyspace, std::slice::from_ref(write), Instant::now());
         self.parts.loads.count(shard, 0, write.operations.len() as u64);
         Ok(())

@@ -11,8 +11,10 @@
 //! The holds that watches need (see `holds`) are added to each round's, and raised in between.
 //! Those of continuous backups (see `backups`) are added at a cursor that the controller names.
 //! Those of scans (see `scan_holds`) are added at once, and raised only in a round.
+//! All of them yield by one rule (see `room`).
 
 mod backups;
+mod room;
 mod sharing;
 mod stalls;
 
@@ -33,7 +35,7 @@ use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
-use futures_util::future::{BoxFuture, join_all, join3};
+use futures_util::future::{BoxFuture, join_all, join4};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -44,11 +46,13 @@ use super::peers::FeedPeers;
 use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
 use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
-use crate::growth::Growth;
+use crate::holders::Holder;
 use crate::scan::renewal;
-use crate::scan_holds::{Space, is_for_scans, is_only_for_scans};
+use crate::scan_holds::{is_for_scans, is_only_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
+use room::Shortage;
+pub use room::{IsOverQuota, SpareBytes};
 use sharing::SharedRead;
 use stalls::{OBSERVED_LAG, Stalls};
 
@@ -62,11 +66,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Failed rounds in a row from which all keyspaces are held and the failure is reported. An
 /// election can fail one, and two end well within the shortest history that a subscription accepts.
 const FAILED_ROUNDS_MIN: u32 = 2;
-/// History that a shard short of disk space gives up in each round: an hour a minute.
-const RELEASE_STEP_MS: u64 = 600_000;
-
-/// Check of whether a shard's voters are too short of disk space to hold history.
-pub type IsShortOfSpace = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 
 /// How far a subscription is behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +109,8 @@ enum Occasion {
 /// A node's part in holding history for subscriptions, watches, backups and scans.
 pub struct Retention {
     peers: Arc<FeedPeers>,
-    is_short_of_space: IsShortOfSpace,
+    spare_bytes: SpareBytes,
+    is_over_quota: OnceLock<IsOverQuota>,
     report: Mutex<Report>,
     stalls: tokio::sync::Mutex<Stalls>,
     /// The last result of `stalls`, by subscription.
@@ -126,14 +126,16 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Creates it. Holds change only in [`Retention::round`] and [`Retention::hold_for_watches`].
-    pub fn new(peers: Arc<FeedPeers>, is_short_of_space: IsShortOfSpace) -> Arc<Retention> {
+    /// Creates it. Holds change only in [`Retention::round`], [`Retention::hold_for_watches`] and
+    /// [`Retention::make_room`].
+    pub fn new(peers: Arc<FeedPeers>, spare_bytes: SpareBytes) -> Arc<Retention> {
         let (report, empty_at) = (Mutex::default(), Mutex::default());
         let was_absent = AtomicBool::new(false);
         let (ask_backup_cursor, running) = (OnceLock::new(), tokio::sync::Mutex::new(()));
         Arc::new(Retention {
             peers,
-            is_short_of_space,
+            spare_bytes,
+            is_over_quota: OnceLock::new(),
             report,
             stalls: tokio::sync::Mutex::default(),
             stalled_for: Mutex::default(),
@@ -150,6 +152,11 @@ impl Retention {
         self.ask_backup_cursor.get_or_init(|| ask);
     }
 
+    /// Makes holds yield to quotas too. Later calls have no effect.
+    pub fn set_quota_check(&self, is_over: IsOverQuota) {
+        self.is_over_quota.get_or_init(|| is_over);
+    }
+
     /// Returns the subscriptions whose keys lie in a shard that this node leads.
     pub fn subscriptions(&self) -> Vec<SubscriptionLag> {
         let lags = self.report.lock().lags.clone();
@@ -162,13 +169,16 @@ impl Retention {
         .collect()
     }
 
-    /// Checks whether those subscriptions advance. A standby's have no members to advance them.
+    /// Checks whether those subscriptions advance, and moves those without members over the changes
+    /// that they would skip. A standby's follow the primary's.
     pub async fn find_stalls(&self) {
         let is_primary = self.peers.router().current_map().is_ok_and(|map| {
             map.check_primary().is_ok()
                 && map.keyspace(SUBSCRIPTIONS).is_some_and(|it| it.fence == 0)
         });
-        let lagging = |it: &SubscriptionLag| is_primary && it.lag >= OBSERVED_LAG && !it.has_gap;
+        let lagging = |it: &SubscriptionLag| {
+            is_primary && it.lag >= OBSERVED_LAG.min(it.keep / 4) && !it.has_gap
+        };
         let names = self.subscriptions().into_iter().filter(lagging).map(|it| it.name).collect();
         let stalled_for = self.stalls.lock().await.round(&self.peers, names).await;
         *self.stalled_for.lock() = stalled_for;
@@ -232,10 +242,16 @@ impl Retention {
                 self.hold_for_watches().await;
             }
         };
+        let room = async {
+            loop {
+                sleep(INTERVAL).await;
+                self.make_room().await;
+            }
+        };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join3(rounds, watches, renewal::run(self.peers.router())) => {}
+            _ = join4(rounds, watches, room, renewal::run(self.peers.router())) => {}
         }
     }
 
@@ -264,6 +280,52 @@ impl Retention {
         }
         // The next call checks again, whatever the outcome.
         join_all(updates).await;
+    }
+
+    /// Raises the holds whose room is needed, on the shards that this node serves. It reads no
+    /// cursors either.
+    pub async fn make_room(&self) {
+        let router = self.peers.router();
+        let Ok(map) = router.current_map() else { return };
+        for group in self.peers.leader.led_groups() {
+            for Hold { keyspace: id, version, .. } in group.holds() {
+                let shortages = self.shortages(group.shard(), id);
+                let keyspace = map.keyspace_by_id(KeyspaceId(id));
+                let Some(keyspace) = keyspace.filter(|_| !shortages.is_empty()) else { continue };
+                let history_ms = keyspace.history_ms.max(room::KEPT_MS);
+                let unheld = HybridTime::at_ms(router.now_ms().saturating_sub(history_ms)).0;
+                let old = group.old_versions(id, (version.max(group.threshold(id)), unheld)).await;
+                let yields =
+                    shortages.iter().filter_map(|it| Some((it.yields_to(&old)?, it.cause())));
+                let Some((version, why)) = yields.max() else { continue };
+                router.scans.record_yield(group.shard(), (id, version), why);
+                // The next call measures again, whatever the outcome.
+                if timeout(STEP_TIMEOUT, self.raise(&group, id, version)).await == Ok(true) {
+                    let (shard, keyspace) = (group.shard(), &keyspace.name);
+                    tracing::warn!(%shard, %keyspace, why, "gave up old versions that readers hold");
+                }
+            }
+        }
+    }
+
+    fn shortages(&self, shard: ShardId, keyspace: u32) -> Vec<Shortage> {
+        let is_over = self.is_over_quota.get().is_some_and(|is_over| is_over(keyspace));
+        let disk = (self.spare_bytes)(shard).map(|spare_bytes| Shortage::Disk { spare_bytes });
+        disk.into_iter().chain(is_over.then_some(Shortage::Quota)).collect()
+    }
+
+    /// Raises one hold, and returns whether the shard has applied that.
+    async fn raise(&self, group: &Group, keyspace: u32, version: u64) -> bool {
+        // A round that changes the holds meanwhile may have the same `read_at`.
+        let _running = self.running.lock().await;
+        if !self.has_current_holds(group).await {
+            return false;
+        }
+        let (mut holds, read_at) = group.holds_with_read_at();
+        for hold in holds.iter_mut().filter(|hold| hold.keyspace == keyspace) {
+            hold.version = hold.version.max(version);
+        }
+        group.set_holds(read_at, holds).await.is_ok()
     }
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
@@ -295,6 +357,7 @@ impl Retention {
         let groups = self.peers.leader.led_groups();
         if groups.is_empty() || self.peers.check_enabled().is_err() {
             *self.report.lock() = Report::default();
+            self.peers.router().holders.0.lock().clear();
             return Ok(());
         }
         let router = self.peers.router();
@@ -318,6 +381,7 @@ impl Retention {
         };
         let holds = holds_of(&map, &found.all, found.version);
         let need = self.need_of_backups(&map, &groups, is_for_backup).await;
+        *router.holders.0.lock() = holders_of(&map, &found.all, &need);
         let mut updates = Vec::new();
         for group in &groups {
             let update = self.update(group, holds.clone(), &need, found.version);
@@ -430,7 +494,7 @@ impl Retention {
         let mut updates = Vec::new();
         for group in groups {
             updates.push(timeout(STEP_TIMEOUT, async move {
-                if failed_rounds >= FAILED_ROUNDS_MIN || (self.is_short_of_space)(group.shard()) {
+                if failed_rounds >= FAILED_ROUNDS_MIN {
                     self.hold_all(map, group).await;
                 } else {
                     self.release_for_scans(group).await;
@@ -450,8 +514,7 @@ impl Retention {
     }
 
     /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription. The
-    /// next round that succeeds replaces these holds. A shard that is short of space instead gives
-    /// up history that scans hold.
+    /// next round that succeeds replaces these holds.
     async fn hold_all(&self, map: &ShardMap, group: &Group) {
         if !self.has_current_holds(group).await {
             return;
@@ -460,17 +523,10 @@ impl Retention {
         let (mut holds, read_at) = group.holds_with_read_at();
         holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
         holds.retain(|hold| !is_only_for_scans(hold));
-        if (self.is_short_of_space)(group.shard()) {
-            let now = self.peers.router().newest_version();
-            for hold in holds.iter_mut().filter(|hold| is_for_scans(hold)) {
-                hold.version = raised(hold.version, group.threshold(hold.keyspace), now);
-            }
-        } else {
-            for id in map.keyspaces().map(|keyspace| keyspace.id.0) {
-                let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
-                if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
-                    holds.push(stop(id));
-                }
+        for id in map.keyspaces().map(|keyspace| keyspace.id.0) {
+            let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
+            if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
+                holds.push(stop(id));
             }
         }
         holds.sort_by_key(|hold| hold.keyspace);
@@ -481,19 +537,8 @@ impl Retention {
         if !self.has_current_holds(group).await {
             return;
         }
-        let (shard, mut holds) = (group.shard(), need.add_to(subscribed, &group.holds()));
+        let mut holds = need.add_to(subscribed, &group.holds());
         holds.retain(|hold| group.settings_revision(hold.keyspace) != REVISION_DELETED);
-        let gives_up = !holds.is_empty() && (self.is_short_of_space)(shard);
-        if gives_up {
-            // Without subscriptions, `read_at` stands still.
-            let now = match need {
-                Need::Nothing => read_at,
-                _ => self.peers.router().newest_version(),
-            };
-            for hold in &mut holds {
-                hold.version = raised(hold.version, group.threshold(hold.keyspace), now);
-            }
-        }
         self.replicate(group, holds, read_at).await;
     }
 
@@ -504,7 +549,7 @@ impl Retention {
             || group.read(Instant::now() + STEP_TIMEOUT, |_| ()).await.is_ok()
     }
 
-    /// Sets a shard's holds to those of subscriptions and scans and, if it has space, of watches.
+    /// Sets a shard's holds to those given, and those of scans and watches.
     async fn replicate(&self, group: &Group, holds: Vec<Hold>, read_at: u64) {
         let (router, shard, held) = (self.peers.router(), group.shard(), group.holds());
         let Ok(map) = router.current_map() else { return };
@@ -516,14 +561,11 @@ impl Retention {
         if watches.inherits(shard, router.now_ms()) {
             router.scans.inherit(shard, &held, router.now_ms());
         }
-        let mut holds = router.scans.add_to(holds, shard, || self.space(shard), router.now_ms());
+        let mut holds = router.scans.add_to(holds, shard, router.now_ms());
         holds.retain(|hold| {
             !is_for_scans(hold) || group.settings_revision(hold.keyspace) != REVISION_DELETED
         });
-        let all = watches.add_to(holds.clone(), (shard, &held), history_ms, router.now_ms());
-        if all != holds && !(self.is_short_of_space)(shard) {
-            holds = all;
-        }
+        let mut holds = watches.add_to(holds, (shard, &held), history_ms, router.now_ms());
         // A shard takes no more, so further ones would always seem to be missing.
         holds.truncate(KEYSPACES_MAX);
         if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
@@ -531,14 +573,6 @@ impl Retention {
         }
         if let Err(error) = group.set_holds(read_at, holds).await {
             tracing::debug!(%shard, %error, "cannot update the holds of subscriptions and watches");
-        }
-    }
-
-    fn space(&self, shard: ShardId) -> Space {
-        match self.peers.router().parts.gate.check(shard, Growth::Adds) {
-            Err(fault) if fault.reason == Reason::DiskFull => Space::Full,
-            _ if (self.is_short_of_space)(shard) => Space::Short,
-            _ => Space::Enough,
         }
     }
 
@@ -573,9 +607,11 @@ impl Retention {
             };
             let lag_ms = HybridTime(found.version).ms().saturating_sub(HybridTime(*lowest).ms());
             let keep_ms = settings.keep_ms.min(KEEP_MS_MAX);
-            // Only the keyspace's own history is left then, so say it before that ends.
-            if lag_ms > keyspace.history_ms / 2 && (self.is_short_of_space)(shard.id) {
-                let why = format!("subscription {name} keeps no changes: a disk is short of space");
+            // Its hold may have to yield once the history has ended, so say it before.
+            if lag_ms > keyspace.history_ms / 2
+                && let Some(shortage) = self.shortages(shard.id, keyspace.id.0).first()
+            {
+                let why = format!("subscription {name} may lose changes: {}", shortage.cause());
                 report.unheld.push((shard.id, why));
             }
             let has_gap = lag_ms > keep_ms.max(keyspace.history_ms)
@@ -630,6 +666,19 @@ fn holds_of(map: &ShardMap, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
     combine(cursors, now)
 }
 
+fn holders_of(map: &ShardMap, subscriptions: &[Progress], need: &Need) -> Vec<Holder> {
+    let subscribed = subscriptions.iter().take(SUBSCRIPTIONS_MAX).filter_map(|it| {
+        let keyspace = Some(held_id(map, &it.settings)?.0);
+        Some(Holder { keyspace, version: it.lowest, name: format!("subscription {}", it.name) })
+    });
+    let mut holders: Vec<Holder> = subscribed.collect();
+    if let Need::Changes { cursor, .. } = need {
+        let name = "a continuous backup".to_owned();
+        holders.push(Holder { keyspace: None, version: *cursor, name });
+    }
+    holders
+}
+
 /// Returns one hold per keyspace, in order: the longest `keep_ms`, and the lowest cursor, of which
 /// each counts only as far back as its own `keep_ms`.
 fn combine(cursors: impl IntoIterator<Item = Hold>, now: u64) -> Vec<Hold> {
@@ -641,11 +690,6 @@ fn combine(cursors: impl IntoIterator<Item = Hold>, now: u64) -> Vec<Hold> {
         (hold.version, hold.keep_ms) = (hold.version.min(version), hold.keep_ms.max(keep_ms));
     }
     holds.into_values().take(SUBSCRIPTIONS_MAX).collect()
-}
-
-/// Returns the version of a hold that gives up the oldest history.
-fn raised(version: u64, threshold: u64, now: u64) -> u64 {
-    version.max(threshold.saturating_add(HybridTime::at_ms(RELEASE_STEP_MS).0).min(now))
 }
 
 /// Returns whether a shard needs the `wanted` holds. One that only rises can wait until the GC
@@ -688,12 +732,5 @@ mod tests {
         assert!(needs(&[hold(1, 200, 50)], 100));
         assert!(needs(&[hold(1, 90, 50)], 0), "a seek");
         assert!(needs(&[hold(1, 100, 60)], 0) && needs(&[hold(2, 100, 50)], 0) && needs(&[], 0));
-    }
-
-    #[test]
-    fn a_full_disk_costs_the_oldest_ten_minutes_of_each_round() {
-        assert_eq!(raised(at(5), at(5), at(9_000_000)), at(600_005));
-        assert_eq!(raised(at(700_000), at(5), at(9_000_000)), at(700_000), "a newer cursor stays");
-        assert_eq!(raised(at(5), at(5), at(1_000)), at(1_000));
     }
 }

@@ -2,12 +2,12 @@
 //! `scan_holds`). A scan of one entity counts for all shards too, because a merge keeps the higher
 //! GC threshold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, v1};
 use coracle_raft::apply::history::{PIN_MS_MAX, RETENTION_MS_MIN};
@@ -36,31 +36,58 @@ const PINNED_AGE_MS_MAX: u64 = PIN_MS_MAX - KEEP_MS - 1_000;
 /// Age up to which a node extends a pin instead of taking another. A shard has few pins.
 const REPINNED_AGE_MS_MAX: u64 = PINNED_AGE_MS_MAX + KEEP_MS / 2;
 
-/// Renews the versions of this node's scans. Never returns.
+/// What this node has last named in a keyspace.
+struct Named {
+    version: u64,
+    /// The time of the next renewal.
+    next: Instant,
+    /// The version that was last pinned.
+    pin: Option<u64>,
+}
+
+/// Renews the versions of this node's scans, and withdraws those of scans that have ended. Never
+/// returns.
 pub(crate) async fn run(router: &Arc<Router>) {
-    // The version that was last named in each keyspace, and the time of the next renewal.
-    let mut named: BTreeMap<u32, (u64, Instant)> = BTreeMap::new();
-    // The version that was last pinned in each keyspace.
-    let mut pinned: BTreeMap<u32, Option<u64>> = BTreeMap::new();
+    // A restarted node must not withdraw what the tokens of its last run need.
+    let holder = HybridTime::at_ms(router.now_ms()).0 | u64::from(router.node().0 as u16);
+    let mut named: BTreeMap<u32, Named> = BTreeMap::new();
     loop {
-        let oldest = router.scans.oldest_served();
-        named.retain(|keyspace, _| oldest.contains_key(keyspace));
-        pinned.retain(|keyspace, _| oldest.contains_key(keyspace));
-        if oldest.is_empty() {
+        let needs = router.scans.served();
+        if needs.is_empty() && named.is_empty() {
             router.scans.has_served.notified().await;
             continue;
         }
-        for (id, version) in oldest {
+        let ids: BTreeSet<u32> = needs.keys().chain(named.keys()).copied().collect();
+        for id in ids {
             let Ok(map) = router.current_map() else { break };
-            let Some(keyspace) = map.keyspace_by_id(KeyspaceId(id)) else { continue };
-            let is_named =
-                |(last, next): &(u64, Instant)| version >= *last && Instant::now() < *next;
-            if is_due(keyspace.history_ms, age_ms(router, version))
-                && !named.get(&id).is_some_and(is_named)
-            {
+            let Some(keyspace) = map.keyspace_by_id(KeyspaceId(id)) else {
+                named.remove(&id);
+                continue;
+            };
+            let request = |version, keep: Duration| v1::PinVersionRequest {
+                route: None,
+                keyspace: keyspace.name.clone(),
+                version,
+                until_ms: UNTIL_SCANS_END,
+                holder,
+                keep_ms: keep.as_millis() as u64,
+            };
+            let need = needs.get(&id).copied();
+            let need = need.filter(|it| is_due(keyspace.history_ms, age_ms(router, it.0)));
+            let Some((version, until)) = need else {
+                // A leader that misses this keeps the version as long as it was told to.
+                if let Some(last) = named.remove(&id) {
+                    send_to_all(router, &map, request(last.version, Duration::ZERO)).await;
+                }
+                continue;
+            };
+            let now = Instant::now();
+            let last = named.entry(id).or_insert(Named { version, next: now, pin: None });
+            if version < last.version || now >= last.next {
                 let interval_ms = RENEW_MS.min(keyspace.history_ms.max(RETENTION_MS_MIN) / 4);
-                named.insert(id, (version, Instant::now() + Duration::from_millis(interval_ms)));
-                renew(router, &map, keyspace, version, pinned.entry(id).or_default()).await;
+                (last.version, last.next) = (version, now + Duration::from_millis(interval_ms));
+                let keep = until.saturating_duration_since(now);
+                renew(router, &map, request(version, keep), &mut last.pin).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -92,11 +119,10 @@ fn is_due(history_ms: u64, age_ms: u64) -> bool {
 async fn renew(
     router: &Arc<Router>,
     map: &ShardMap,
-    keyspace: &Keyspace,
-    version: u64,
+    request: v1::PinVersionRequest,
     pinned: &mut Option<u64>,
 ) {
-    let errors = send_to_all(router, map, keyspace, version, UNTIL_SCANS_END).await;
+    let (version, errors) = (request.version, send_to_all(router, map, request.clone()).await);
     // An earlier release takes the request for a pin, and refuses its end or its version.
     let is_refusal =
         |reason: &Reason| matches!(reason, Reason::InvalidArgument | Reason::VersionGone);
@@ -104,7 +130,8 @@ async fn renew(
         return;
     }
     let (pin, until_ms) = next_pin(*pinned, version, router.now_ms());
-    let errors = send_to_all(router, map, keyspace, pin, until_ms).await;
+    let request = v1::PinVersionRequest { version: pin, until_ms, ..request };
+    let errors = send_to_all(router, map, request).await;
     // A shard that has lost an earlier scan's version may still have this one.
     *pinned = Some(pin).filter(|pin| *pin >= version || !errors.contains(&Reason::VersionGone));
 }
@@ -123,15 +150,12 @@ fn next_pin(last: Option<u64>, version: u64, now_ms: u64) -> (u64, u64) {
 async fn send_to_all(
     router: &Arc<Router>,
     map: &ShardMap,
-    keyspace: &Keyspace,
-    version: u64,
-    until_ms: u64,
+    request: v1::PinVersionRequest,
 ) -> Vec<Reason> {
-    let mut requests = Vec::new();
+    let (version, mut requests) = (request.version, Vec::new());
     for shard in map.shards() {
         let route = Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
-        let keyspace = keyspace.name.clone();
-        requests.push(v1::PinVersionRequest { route, keyspace, version, until_ms });
+        requests.push(v1::PinVersionRequest { route, ..request.clone() });
     }
     let timeout = router.timing().stretch(TIMEOUT, 2);
     let send = |request| async move {

@@ -7,14 +7,18 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_storage_env::Exec;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Scan;
 use super::renewal::{CHECK_INTERVAL, is_old};
+use crate::context::Reading;
 use crate::router::Router;
+use crate::scan_holds::ScanId;
 
 /// Idle time after which a scan drops prefetched data and counts as paused. Longer than any client
 /// round trip, so an active reader never waits for a reread.
@@ -72,56 +76,92 @@ struct ReaderChannels {
     error_sender: oneshot::Sender<Fault>,
 }
 
-/// Decides which of a stream's pages keep its version (see `scan_holds`).
+/// Tells the node's holds how far a stream's reader has come (see `scan_holds`).
 ///
 /// Pages that were sent may never be read: a client can take the first, close the stream, and come
-/// back with its token. So only a scan of one page keeps nothing, or one whose client reads to the
-/// end and is done before the version is old.
+/// back with its token. So only its [`Reading`] tells whether the last page ends the scan.
 struct Progress {
     router: Arc<Router>,
-    keyspace: KeyspaceId,
-    reads_to_end: bool,
-    /// Whether the scan has had a page, on this stream or another.
-    has_begun: bool,
-    /// The version to record if the stream ends before the scan.
-    unrecorded: Option<u64>,
+    /// Its version is that of the last page.
+    id: ScanId,
+    reading: Reading,
+    is_resumed: bool,
+    /// Whether the scan may be open, through this stream or an earlier one.
+    is_open: bool,
+    has_page: bool,
+    /// Whether the stream has sent an entry. No reader stops at an empty page.
+    has_sent: bool,
 }
 
 impl Progress {
     fn on_page(&mut self, page: &v1::ScanResponse) {
-        let has_several = std::mem::replace(&mut self.has_begun, true) || !page.done;
-        // No reader spends time on an empty page.
-        let may_wait = self.reads_to_end || page.entries.is_empty() || page.done;
-        self.unrecorded = None;
-        if has_several && (!may_wait || is_old(&self.router, self.keyspace, page.version)) {
-            self.router.scans.record(self.keyspace.0, page.version);
-        } else if !page.done {
-            self.unrecorded = Some(page.version);
+        let is_first = !std::mem::replace(&mut self.has_page, true);
+        // The reader has left for another stream, on which the scan may have ended.
+        if !is_first && matches!(self.reading, Reading::Page | Reading::Renewal) {
+            return;
+        }
+        self.id.version = page.version;
+        let is_end = match self.reading {
+            Reading::Unknown => page.done && !self.has_sent && !self.is_resumed,
+            Reading::ToEnd | Reading::Page => page.done,
+            Reading::Renewal => false,
+        };
+        self.has_sent |= !page.entries.is_empty();
+        if is_end {
+            self.end(is_old(&self.router, self.id.keyspace, page.version));
+        } else if self.reading == Reading::Unknown && (self.has_sent || self.is_resumed) {
+            self.router.scans.record_token(self.id.keyspace.0, page.version);
+        } else {
+            self.keep_open();
+        }
+    }
+
+    fn keep_open(&mut self) {
+        let is_new = !std::mem::replace(&mut self.is_open, true);
+        self.router.scans.keep_open(self.id, is_new);
+    }
+
+    fn end(&mut self, lingers: bool) {
+        if self.is_open {
+            self.router.scans.end(self.id, lingers);
         }
     }
 }
 
 async fn run(scan: Scan, reader: ReaderChannels) {
-    let (router, keyspace, version) = (scan.router.clone(), scan.token.keyspace, scan.version());
-    let mut progress = Progress {
+    let ScanToken { keyspace, version, digest, .. } = scan.token;
+    let (router, versions) = (scan.router.clone(), scan.version());
+    let is_resumed = !scan.request.resume_token.is_empty();
+    let progress = Mutex::new(Progress {
         router: router.clone(),
-        keyspace,
-        reads_to_end: scan.ctx.reads_to_end,
-        has_begun: !scan.request.resume_token.is_empty(),
-        unrecorded: None,
+        id: ScanId { keyspace, version, digest },
+        reading: scan.ctx.reading,
+        is_resumed,
+        is_open: is_resumed,
+        has_page: false,
+        has_sent: false,
+    });
+    // The first page of a large range can take longer than the history.
+    let hold_when_old = async {
+        let version = when_old(&router, keyspace, versions).await;
+        {
+            let mut progress = progress.lock();
+            if !progress.has_page {
+                progress.id.version = version;
+                progress.keep_open();
+            }
+        }
+        std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = serve(scan, reader, &mut progress) => {}
-        () = record_when_old(&router, keyspace, version) => {}
-    }
-    if let Some(version) = progress.unrecorded {
-        router.scans.record(keyspace.0, version);
+        () = serve(scan, reader, &progress) => {}
+        () = hold_when_old => {}
     }
 }
 
 /// Builds pages on demand until the scan is done or the reader is gone. After two consecutive pages
 /// the reader probably continues, so the next is prefetched while the last is in transit.
-async fn serve(mut scan: Scan, reader: ReaderChannels, progress: &mut Progress) {
+async fn serve(mut scan: Scan, reader: ReaderChannels, progress: &Mutex<Progress>) {
     let ReaderChannels { mut receiver, mut error_sender } = reader;
     let mut consecutive = 0;
     loop {
@@ -155,8 +195,10 @@ async fn serve(mut scan: Scan, reader: ReaderChannels, progress: &mut Progress) 
             page = scan.next_page() => page,
             () = reply.closed() => return,
         };
-        if let Ok(Some(page)) = &page {
-            progress.on_page(page);
+        match &page {
+            Ok(Some(page)) => progress.lock().on_page(page),
+            Err(fault) if fault.reason == Reason::VersionGone => progress.lock().end(false),
+            _ => {}
         }
         let finished = is_last(&page);
         // An undelivered page would leave a gap, so the scan ends in both cases.
@@ -177,19 +219,17 @@ fn idle_timeout() -> Fault {
     Fault::new(Reason::Overloaded, message)
 }
 
-/// Records the version once it is old, for a scan whose reader has paused or whose first page is
-/// slow. Never returns.
-async fn record_when_old(
+/// Returns the scan's version once it is old.
+async fn when_old(
     router: &Router,
     keyspace: KeyspaceId,
     versions: watch::Receiver<Option<u64>>,
-) {
+) -> u64 {
     loop {
         sleep(CHECK_INTERVAL).await;
         let version = *versions.borrow();
         if let Some(version) = version.filter(|version| is_old(router, keyspace, *version)) {
-            router.scans.record(keyspace.0, version);
-            return std::future::pending().await;
+            return version;
         }
     }
 }

@@ -14,12 +14,17 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::command::Settings;
 use coracle_server_request::context::{Origin, RequestContext};
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::import::import;
+use coracle_server_security::access::{Access, AccessParts, Caller};
+use coracle_server_security::tls::Channel;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::testing::VirtualExec;
 use futures_util::FutureExt;
 use futures_util::future::ready;
 use prost::Message;
@@ -89,7 +94,7 @@ async fn seek(node: &Node, version: u64) {
 }
 
 fn retention(node: &Node, is_short_of_space: bool) -> Arc<Retention> {
-    Retention::new(node.feed.peers.clone(), Arc::new(move |_| is_short_of_space))
+    Retention::new(node.feed.peers.clone(), Arc::new(move |_| is_short_of_space.then_some(0)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +110,7 @@ async fn a_lack_of_space_is_reported_before_it_costs_changes() {
     assert_eq!(unheld().await, [""; 0]);
     nodes.clock.advance(MINUTE * 3 / 4);
     write(&nodes.one, 1, "a").await;
-    assert_eq!(unheld().await, ["subscription mailer keeps no changes: a disk is short of space"]);
+    assert_eq!(unheld().await, ["subscription mailer may lose changes: a disk is short of space"]);
     nodes.stop().await;
 }
 
@@ -192,10 +197,16 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     roomy.round().await.unwrap();
     nodes.clock.advance(MINUTE * 15);
     let middle = write(&nodes.one, 1, "a").await;
+    full.make_room().await;
+    assert!(read(&nodes.one, request(1, cursor)).await.is_ok(), "the history has all changes");
     nodes.clock.advance(MINUTE * 15);
     let last = write(&nodes.one, 1, "b").await;
-    full.round().await.unwrap();
+    roomy.make_room().await;
+    assert!(read(&nodes.one, request(1, cursor)).await.is_ok(), "nobody needs the room");
+    full.make_room().await;
+    roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, cursor)).await.unwrap_err().reason, Reason::VersionGone);
+    let middle = nodes.one.host.group(ShardId(1)).unwrap().threshold(1).max(middle);
     assert_eq!(versions(&read(&nodes.one, request(1, middle)).await.unwrap()), [last]);
 
     // The keyspace `subscriptions` is gone, which one round may still take for an old map.
@@ -204,6 +215,36 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     assert!(read(&nodes.one, request(1, middle)).await.is_ok());
     roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, middle)).await.unwrap_err().reason, Reason::VersionGone);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hold_names_itself_in_a_refusal_and_yields_to_a_quota() {
+    let (nodes, cursor) = subscribed().await;
+    let retention = retention(&nodes.one, false);
+    retention.round().await.unwrap();
+    let (fs, exec) = (Arc::new(FaultyFs::new(1)), Arc::new(VirtualExec::with_fast_disk()));
+    let access = Access::open(AccessParts::plain(fs, exec, "/".into()));
+    let keyspace = Some(v1::KeyspaceRef { id: 1, name: "default".to_owned() });
+    let limits = vec![v1::Limit { keyspace, stored_bytes: 1, ..Default::default() }];
+    let mode = v1::AccessMode::Open.into();
+    access.install(Some(v1::Policy { mode, limits, ..Default::default() }), 1);
+    access.limits().set_over_quota(&[1]);
+    let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
+    let refusal = async || {
+        let put = Operation::Put(v1::PutRequest { key: "k".into(), ..Default::default() });
+        let ctx = RequestContext::client(None);
+        let served = nodes.one.router.serve_client(&rights, 0, Some(put), &ctx).await;
+        served.map(|(answer, _)| answer).unwrap_err().message
+    };
+    assert!(!refusal().await.contains("mailer"), "it is within the history");
+    write(&nodes.one, 1, "a").await;
+    nodes.clock.advance(MINUTE * 2);
+    write(&nodes.one, 1, "b").await;
+    assert!(refusal().await.ends_with("subscription mailer"));
+    retention.set_quota_check(Arc::new(|keyspace| keyspace == 1));
+    retention.make_room().await;
+    assert_eq!(read(&nodes.one, request(1, cursor)).await.unwrap_err().reason, Reason::VersionGone);
     nodes.stop().await;
 }
 
@@ -446,6 +487,17 @@ async fn a_subscription_is_stalled_only_while_an_old_change_waits_and_no_cursor_
     seek(&nodes.one, first + 1).await;
     assert_eq!(stalled_minutes_after(0).await, 0);
     assert_eq!(stalled_minutes_after(6).await, 0, "no key of its prefix has changed");
+    // Without a member it thus holds nothing, and outlasts its keep.
+    for _ in 0..3 {
+        assert_eq!(stalled_minutes_after(25).await, 0);
+    }
+    assert!(!has_gap(&nodes).await);
+    let lag = both.iter().flat_map(|retention| retention.subscriptions()).next().unwrap().lag;
+    assert!(lag < MINUTE, "{lag:?}");
+    store(&nodes.one, SubscriptionKey::Member("m"), Vec::new()).await;
+    stalled_minutes_after(25).await;
+    let lag = both.iter().flat_map(|retention| retention.subscriptions()).next().unwrap().lag;
+    assert!(lag >= MINUTE * 25, "only its member moves it: {lag:?}");
     nodes.stop().await;
 }
 

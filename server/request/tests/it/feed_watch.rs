@@ -438,7 +438,7 @@ async fn a_version_beyond_the_history_is_an_error_and_no_gap() {
 #[tokio::test(start_paused = true)]
 async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
-    let retention = Retention::new(nodes.one.feed.peers.clone(), Arc::new(|_| false));
+    let retention = Retention::new(nodes.one.feed.peers.clone(), Arc::new(|_| None));
     let (mut reader, mut written) = (Reader::open(&nodes.two, prefix("k")).await, Vec::new());
     // Its arrival shows that the shard has been polled.
     reader.expect(&[write(&nodes.one, &key, "received").await]).await;

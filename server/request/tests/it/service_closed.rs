@@ -210,7 +210,7 @@ async fn pins_and_the_cleanup_need_no_fence() {
     install(&nodes, &map);
     let (router, ctx) = (&nodes.one.router, RequestContext::internal(Duration::from_secs(20)));
     let (route, until_ms) = (Some(v1::Route { shard: 3, shard_epoch: 0 }), router.now_ms() + 9_000);
-    let pin = v1::PinVersionRequest { route, keyspace: "default".to_owned(), version, until_ms };
+    let pin = v1::PinVersionRequest { route, version, until_ms, ..Default::default() };
     router.execute(Operation::PinVersion(pin), &ctx).await.unwrap();
     let mut request =
         v1::DeleteRangeRequest { keyspace: "_deleted-2".to_owned(), ..Default::default() };

@@ -443,7 +443,8 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
         let route = Some(v1::Route { shard, shard_epoch: 1 });
         let keyspace = String::new();
         // Shard 3 is led by the other node.
-        let request = v1::PinVersionRequest { route, keyspace, version, until_ms };
+        let request =
+            v1::PinVersionRequest { route, keyspace, version, until_ms, ..Default::default() };
         let call = RequestContext::internal(Duration::from_secs(20));
         let router = nodes.one.router.clone();
         async move { router.execute(Operation::PinVersion(request), &call).await }

@@ -39,7 +39,7 @@ impl Fixture {
         let is_short_of_space = Arc::new(AtomicBool::new(false));
         for node in [&nodes.one, &nodes.two] {
             let is_short = is_short_of_space.clone();
-            let is_short = Arc::new(move |_| is_short.load(Ordering::SeqCst));
+            let is_short = Arc::new(move |_| is_short.load(Ordering::SeqCst).then_some(0));
             tokio::spawn(Retention::new(node.feed.peers.clone(), is_short).run(stop.clone()));
         }
         let all = fill(&nodes.one, 400).await.into_keys().collect();
@@ -72,16 +72,24 @@ impl Fixture {
 }
 
 async fn stream(node: &Node, request: v1::ScanRequest, reads_to_end: bool) -> ScanStream {
+    stream_with(node, request, reads_to_end.then_some(("coracle-reads-to-end", "1"))).await
+}
+
+async fn stream_with(
+    node: &Node,
+    request: v1::ScanRequest,
+    header: Option<(&'static str, &str)>,
+) -> ScanStream {
     let mut headers = tonic::metadata::MetadataMap::new();
-    if reads_to_end {
-        headers.insert("coracle-reads-to-end", "1".parse().unwrap());
+    if let Some((name, value)) = header {
+        headers.insert(name, value.parse().unwrap());
     }
     let ctx = RequestContext::from_metadata(&headers).unwrap();
     let exec: Arc<dyn Exec> = Arc::new(VirtualExec::default());
     open(Scan::begin(node.router.clone(), request, ctx).await.unwrap(), &exec)
 }
 
-/// Reads one page on a stream of its own, as the Python client does.
+/// Reads one page on a stream of its own, as `scan_pages` does in Python.
 async fn page(node: &Node, request: &v1::ScanRequest, after: Option<&Page>) -> Result<Page, Fault> {
     let resume_token = after.map(|page| page.resume_token.clone()).unwrap_or_default();
     let request = v1::ScanRequest { resume_token, ..request.clone() };
@@ -115,7 +123,7 @@ async fn scan_by_tokens_lives_while_it_advances_on_any_node_and_through_a_split(
     assert!(pages.len() > 4, "more than ten minutes: {} pages", pages.len());
     assert_eq!(keys(&pages), it.all);
     assert_eq!(it.readable(pages[0].version), 5);
-    it.pass(380).await;
+    it.pass(410).await;
     assert_eq!(it.readable(pages[0].version), 0);
     let gone = page(two, &scan(), pages.first()).await.unwrap_err();
     assert_eq!(gone.reason, Reason::VersionGone);
@@ -228,38 +236,59 @@ async fn abandoned_hold_ends_while_the_subscriptions_are_closed() {
     for node in [&it.nodes.one, &it.nodes.two] {
         node.map.update_from_proto(&map).unwrap();
     }
-    let retention = Retention::new(it.nodes.one.feed.peers.clone(), Arc::new(|_| false));
+    let retention = Retention::new(it.nodes.one.feed.peers.clone(), Arc::new(|_| None));
     assert_eq!(retention.round().await.unwrap_err().reason, Reason::KeyspaceClosed);
     let first = page(&it.nodes.one, &scan(), None).await.unwrap();
     it.pass(280).await;
     assert_eq!(it.readable(first.version), 4);
-    it.pass(100).await;
+    it.pass(70).await;
     assert_eq!(it.readable(first.version), 0);
     it.nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn lack_of_space_ends_a_scan_and_says_so() {
-    // A shard that is short of space allows ten minutes, and a full one none.
-    for (is_full, pages_read) in [(false, 4), (true, 1)] {
+async fn hold_ends_with_the_last_page_that_its_reader_takes() {
+    for pause in [0, 200] {
         let it = Fixture::start().await;
-        it.is_short_of_space.store(true, Ordering::SeqCst);
-        let mut pages = vec![page(&it.nodes.one, &scan(), None).await.unwrap()];
-        let gone = loop {
-            it.pass(170).await;
-            it.nodes.two.gate.0.store(is_full, Ordering::SeqCst);
-            sleep(Duration::from_secs(11)).await;
-            it.nodes.two.gate.0.store(false, Ordering::SeqCst);
-            match page(&it.nodes.one, &scan(), pages.last()).await {
-                Ok(page) => pages.push(page),
-                Err(fault) => break fault,
-            }
+        let next = async |reading, after: Option<&Page>| {
+            let resume_token = after.map(|page| page.resume_token.clone()).unwrap_or_default();
+            let request = v1::ScanRequest { resume_token, ..scan() };
+            let header = Some(("coracle-reads-page", reading));
+            rest(&mut stream_with(&it.nodes.one, request, header).await).await.remove(0)
         };
-        assert_eq!((gone.reason, pages.len()), (Reason::VersionGone, pages_read), "{gone}");
-        assert!(gone.message.contains("a disk is short of space"), "{gone}");
-        assert!(gone.number(metadata::OLDEST_VERSION) > Some(pages[0].version));
+        let mut pages = vec![next("next", None).await];
+        while !pages.last().unwrap().done {
+            // Neither the pages that it drops nor its renewals end it.
+            if next("renewal", pages.last()).await.done {
+                it.pass(pause).await;
+            }
+            pages.push(next("next", pages.last()).await);
+        }
+        assert_eq!(keys(&pages), it.all);
+        it.pass(if pause == 0 { 64 } else { 50 }).await;
+        assert_eq!(it.readable(pages[0].version), 0, "after a pause of {pause} s");
         it.nodes.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lack_of_space_ends_a_scan_only_if_that_frees_some_and_says_so() {
+    let it = Fixture::start().await;
+    let one = &it.nodes.one;
+    let first = page(one, &scan(), None).await.unwrap();
+    it.is_short_of_space.store(true, Ordering::SeqCst);
+    it.pass(100).await;
+    sleep(Duration::from_secs(11)).await;
+    page(one, &scan(), Some(&first)).await.unwrap();
+    for key in &it.all {
+        one.put(v1::PutRequest { key: key.clone(), ..Default::default() }).await.unwrap();
+    }
+    it.pass(80).await;
+    let gone = page(one, &scan(), Some(&first)).await.unwrap_err();
+    assert_eq!(gone.reason, Reason::VersionGone);
+    assert!(gone.message.contains("a disk is short of space"), "{gone}");
+    assert!(gone.number(metadata::OLDEST_VERSION) > Some(first.version));
+    it.nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

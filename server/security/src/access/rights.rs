@@ -255,8 +255,8 @@ fn short_hash(bytes: &[u8]) -> [u8; 8] {
     *Sha256::of(bytes).0.first_chunk().expect("a hash has 32 bytes")
 }
 
-const NO_CREDENTIAL: &str = "the request has no credential: give --credentials FILE, made by \
-                             coracle cert client NAME, or a token";
+const NO_CREDENTIAL: &str = "the request has no credential: give the client a certificate, made \
+                             by coracle cert client NAME, or a token";
 
 /// An administrative act that is audited when this is dropped.
 struct PendingAct<'a> {

@@ -355,8 +355,8 @@ impl Access {
     ) -> Result<Credential, Fault> {
         let (prepared, protection) = (&current.prepared, self.parts.protection);
         if protection.requires_tls() && !channel.is_encrypted() {
-            let message =
-                "this node wants TLS: give --credentials FILE, made by coracle cert client NAME";
+            let message = "this node wants TLS: give the client credentials, made by coracle \
+                           cert client NAME";
             return Err(Fault::new(Reason::Unauthenticated, message));
         }
         // In a cluster without tokens that needs no credentials, the header is meant for a proxy.
@@ -391,8 +391,8 @@ impl Access {
             ),
             false => Fault::new(
                 Reason::NotInitialized,
-                "this node has no cluster yet and serves only a node's certificate: coracle init \
-                 --credentials node.pem",
+                "this node has no cluster yet and serves only a node's certificate: coracle \
+                 status --credentials node.pem names the next step",
             ),
         }
     }

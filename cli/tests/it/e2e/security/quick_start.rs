@@ -58,7 +58,7 @@ async fn start_nodes(cluster: &mut Cluster) {
 async fn initialize(cluster: &Cluster) {
     let wants_tls = ["wants TLS", "--credentials FILE", "coracle cert client NAME"];
     cluster.expect(Login::PlainText, "init --nodes 3", DENIED, &wants_tls).await;
-    let next = ["coracle init --credentials node.pem"];
+    let next = ["only a node's certificate", "--credentials node.pem"];
     cluster.expect(CHECKOUT, "init --nodes 3", UNREACHABLE, &next).await;
 
     cluster.expect(NODE, "init --nodes 3", 0, &["Next: coracle status"]).await;

@@ -229,3 +229,15 @@ fn unknown_write_may_be_seen_but_excuses_nothing_earlier_or_elsewhere() {
     assert_eq!(unknown(|calls| drop(entries(calls, BACKWARDS).remove(0))), [SCAN]);
     assert_eq!(broken(|calls| lose_answer(calls, CallEnd::Fail)), [REFUSED, GET, SCAN]);
 }
+
+#[test]
+fn scan_contains_a_write_that_only_a_get_has_shown() {
+    let written = Reply::Applied(at_ms(10), vec![StepResult::default()]);
+    let found = vec![("a/1".to_owned(), Some(entry("x", 10, None)))];
+    let calls = [
+        call(1, [0, 100], CallEnd::Ok, batch(vec![put("a/1", "x", Ttl::Set(None))], written)),
+        call(2, [10, 20], CallEnd::Ok, ModelOp::Get { at: ReadAt::Since(0), found }),
+        call(0, [30, 40], CallEnd::Ok, scan(Query::default(), 5, &[])),
+    ];
+    assert_eq!(check(&calls).iter().map(|it| it.rule).collect::<Vec<_>>(), [REAL_TIME]);
+}

@@ -127,11 +127,27 @@ async fn check_rejoin(testbed: &mut Supervised, at: usize, when: &str) -> Result
     testbed.wait_healthy(when).await
 }
 
+/// Like `check_rejoin`, for a node that has forgotten what its replicas `before` had acknowledged.
+/// They would mostly catch up unharmed, so only their ids show whether the node has noticed.
+async fn check_rebuilt(
+    testbed: &mut Supervised,
+    at: usize,
+    before: &BTreeSet<ReplicaId>,
+    when: &str,
+) -> Result<(), CaseError> {
+    check_rejoin(testbed, at, when).await?;
+    let after = replicas(testbed, at).await?;
+    let kept: Vec<String> = after.intersection(before).map(|id| format!("replica {id}")).collect();
+    testbed.check(&format!("{when}: the replicas that have lost entries are replaced"), &kept);
+    Ok(())
+}
+
 async fn restored(testbed: &mut Supervised) -> Result<(), CaseError> {
     let taken = snapshot(testbed, 2, "copy")?;
     testbed.run_for(DURATION).await?;
+    let before = replicas(testbed, 2).await?;
     restore(testbed, 2, &taken)?;
-    check_rejoin(testbed, 2, "with n3 from a copy").await?;
+    check_rebuilt(testbed, 2, &before, "with n3 from a copy").await?;
     // Make the restored node necessary for a majority.
     testbed.kill_node(0)?;
     testbed.wait_available("with n3 from a copy and n1 down", RESUME_MAX).await?;
@@ -213,9 +229,10 @@ async fn reverted(testbed: &mut Supervised) -> Result<(), CaseError> {
     testbed.cluster.pause(2, false).map_err(CaseError::Inconclusive)?;
     kept.map_err(CaseError::Inconclusive)?;
     testbed.run_for(DURATION).await?;
+    let before = replicas(testbed, 2).await?;
     testbed.kill_node(2)?;
     testbed.machines.disks[2].revert(&taken).map_err(CaseError::Inconclusive)?;
-    check_rejoin(testbed, 2, "with n3's disk reverted").await
+    check_rebuilt(testbed, 2, &before, "with n3's disk reverted").await
 }
 
 /// A moved directory lacks nothing, so rollback detection must not trigger and no replica may be

@@ -176,6 +176,9 @@ impl Steps {
             report.fail_with(checked.missing);
             report.fail_with(checked.found.into_iter().map(|finding| finding.text));
         }
+        if report.outcome.is_good() {
+            report.check(testbed.run_epilogue().await);
+        }
         testbed.check_nodes().await;
         report.fail_with(testbed.take_violations());
         Ok(report)

@@ -66,6 +66,7 @@ pub(super) async fn run(dir: &Path, lasts: Duration, inputs: &Inputs) -> Result<
     for why in loaded.problems().take(REPORTED_MAX).chain(loaded.lost.iter().take(REPORTED_MAX)) {
         report.check(Err(why.clone()));
     }
+    report.check(testbed.run_epilogue().await);
     Ok(report)
 }
 

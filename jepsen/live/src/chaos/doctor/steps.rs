@@ -50,6 +50,9 @@ impl Steps {
         if result.is_ok() && !drill.is_mended {
             result = drill.check_mended().await;
         }
+        if result.is_ok() {
+            result = drill.testbed.run_epilogue().await;
+        }
         drill.report.check(result);
         drill.report.fail_with(drill.testbed.cluster.unexpected_exit());
         drill.report.figure("runbook commands", drill.commands);

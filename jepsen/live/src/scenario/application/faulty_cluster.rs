@@ -120,9 +120,11 @@ impl FaultyCluster {
     }
 
     /// Kills the nodes. Returns false, and prints why, if one had exited by itself.
-    pub(super) fn finish(mut self) -> bool {
+    pub(super) async fn finish(mut self) -> bool {
         let stopped = self.stopping.map_or(Ok(()), |at| self.testbed.cluster.kill(at));
-        self.testbed.finish(stopped)
+        // The verdict is on a user's application, and not on the cluster.
+        self.testbed.has_epilogue = false;
+        self.testbed.finish(stopped).await
     }
 
     /// Injects a fault, and returns when the cluster has recovered from it.

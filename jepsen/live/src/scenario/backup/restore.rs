@@ -82,7 +82,7 @@ pub(super) async fn run(operator: Operator, run: Run, weed: Option<&Path>) -> Re
     };
     let mut testbed = extras::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &target).await;
-    Ok(testbed.finish(steps))
+    Ok(testbed.finish(steps).await)
 }
 
 async fn steps(testbed: &mut Testbed<Run>, target: &Target) -> Result<(), String> {

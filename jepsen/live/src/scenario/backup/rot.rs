@@ -57,7 +57,7 @@ pub(super) async fn run(operator: Operator, run: Run) -> Result<bool, String> {
     let setup = Setup { nodes: 1, shards: SHARDS, settings, ..Setup::default() };
     let mut testbed = extras::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &folder).await;
-    Ok(testbed.finish(steps))
+    Ok(testbed.finish(steps).await)
 }
 
 async fn steps(testbed: &mut Testbed<Run>, folder: &str) -> Result<(), String> {

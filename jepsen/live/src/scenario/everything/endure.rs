@@ -94,7 +94,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         let mut testbed = start(operator, *seed).await?;
         let steps = all_rounds(&mut testbed, &mut samples, opts).await;
         let judged = samples.judge(&mut testbed);
-        let passed = testbed.finish(steps);
+        let passed = testbed.finish(steps).await;
         match judged {
             Err(why) if passed && !opts.quick => return Err(why),
             Err(why) => println!("{why}; only the answers are checked"),

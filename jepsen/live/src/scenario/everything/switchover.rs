@@ -24,7 +24,8 @@ pub(super) async fn start_nodes(operator: &Operator, primary: Setup) -> Result<C
     fs::create_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let (program, dir) = (Some(operator.program.clone()), Some(dir));
     let credentials = operator.credentials.clone().map(Credentials::file);
-    let setup = Setup { program, dir, credentials, nodes: NODES, stays_empty: true, ..primary };
+    let mut setup = Setup { program, dir, credentials, nodes: NODES, stays_empty: true, ..primary };
+    setup.allow_epilogue(&operator.root);
     Cluster::start_with(setup).await
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn run(
     let load = CheckedLoad::start(&client, testbed.load_shape()).await?;
     let steps = run_phases(&mut testbed, &load).await;
     testbed.stop_load(load).await;
-    Ok(testbed.finish(steps))
+    Ok(testbed.finish(steps).await)
 }
 
 /// Returns the flags with which a node without `--round-trip` works at that distance.

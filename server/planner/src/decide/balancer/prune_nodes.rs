@@ -24,27 +24,25 @@ const UNREACHABLE_MAX: usize = NODES_MAX / 2;
 /// Minimum time without contact before a node is pruned.
 const PRUNE_AFTER: Duration = Duration::from_secs(60);
 
-/// Marks the replaced nodes that hold no replicas as gone. Returns whether there were any.
-///
-/// That is final, so it waits as long as for any lost node: the successor may be the same machine,
-/// started once without its volume.
+/// Marks the lost nodes as gone that have no replicas, and a successor at their address. Returns
+/// whether there were any. That is final, but such a node has nothing that the cluster needs.
 pub(super) fn mark_replaced_gone(
     records: &mut RecordSet,
     observed: &ObservedState,
     now: Instant,
 ) -> bool {
-    let is_due = |node: &u64| {
-        observed.is_overdue(*node, &records.operations, now) && !hosts_replicas(&records.map, *node)
+    let map = &records.map;
+    let is_due = |old: &&v1::Node| {
+        matches!(old.state(), NodeState::Active | NodeState::Draining)
+            && observed.is_node_lost(old, &records.operations, now)
+            && map.nodes.iter().any(|new| observed.succeeds(new, old))
+            && !hosts_replicas(map, old.id)
     };
-    let due: BTreeSet<u64> = observed.replaced.iter().copied().filter(is_due).collect();
-    let mut changed = false;
+    let due: BTreeSet<u64> = map.nodes.iter().filter(is_due).map(|node| node.id).collect();
     for node in records.map.nodes.iter_mut().filter(|node| due.contains(&node.id)) {
-        if matches!(node.state(), NodeState::Active | NodeState::Draining) {
-            node.state = NodeState::Gone.into();
-            changed = true;
-        }
+        node.state = NodeState::Gone.into();
     }
-    changed
+    !due.is_empty()
 }
 
 /// Prunes the oldest departed nodes. Returns whether there were too many.

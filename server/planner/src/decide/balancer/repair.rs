@@ -8,6 +8,7 @@ use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
+use super::in_place;
 use super::start::{begin, check_backoff, last_ended};
 use crate::decide::operations::{self, OperationSpec};
 use crate::decide::planning::{make_plan, moves_of, settings};
@@ -202,6 +203,25 @@ pub(super) fn replace_voters(
         return false;
     }
     let active = active.map(|operation| operation.id);
+    let short = records.map.shards.iter().filter(|it| !it.forming && is_short(it));
+    let mut moves = voter_moves(records, context, lost, in_place::resume(records, observed, short));
+    moves.retain(|step| !backed_off.contains(&step.shard));
+    if let Some(active) = active {
+        return operations::extend(records, active, &moves);
+    }
+    let failures = failures.unwrap_or(0);
+    begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
+}
+
+/// Returns the moves that replace the `lost` voters and add missing ones. A `resumed` addition is
+/// used if the plan has none for its shard.
+fn voter_moves(
+    records: &RecordSet,
+    context: &RepairContext<'_>,
+    lost: Vec<v1::PlannedMove>,
+    mut resumed: Vec<v1::PlannedMove>,
+) -> Vec<v1::PlannedMove> {
+    let (observed, now) = (context.observed, context.now);
     let lost_of = |shard: u64| {
         let shard = records.map.shards.iter().find(|it| it.id == shard);
         let voters = shard.into_iter().flat_map(|shard| &shard.replicas);
@@ -215,37 +235,45 @@ pub(super) fn replace_voters(
             additions_of(&make_plan(records, &observed, Goal::Repair, now), context)
         }
     };
-    let (additions, mut moves) = (additions_of(context.plan(records), context), Vec::new());
+    let additions = additions_of(context.plan(records), context);
+    resumed.retain(|step| {
+        additions.iter().all(|it| it.shard != step.shard)
+            && lost_of(step.shard).next().is_none()
+            && layout::check_move(&records.map, step.shard, 0, step.to_node).is_ok()
+    });
+    let mut moves = resumed;
     for removal in lost {
+        let (shard, from) = (removal.shard, removal.from_node);
+        let keeps_layout = |to| layout::check_move(&records.map, shard, from, to).is_ok();
+        // A node that has refused a snapshot knows better than the plan what a new one needs.
+        let has_refused = lost_of(shard).filter(|lost| lost.node == from).any(|lost| {
+            observed.old_copies.get(&lost.id).is_some_and(|copy| copy.needed_bytes > 0)
+        });
         // Other lost voters still occupy their nodes: replace one at a time.
         let fits = |addition: &&v1::PlannedMove| {
-            let mut others = lost_of(removal.shard).filter(|other| other.node != removal.from_node);
-            let (shard, to) = (removal.shard, addition.to_node);
+            let to = addition.to_node;
             addition.shard == shard
-                && others.all(|other| other.node != to)
-                && (layout::check_move(&records.map, shard, removal.from_node, to).is_ok()
-                    || Mutant::RepairsAbroad.enabled())
+                && lost_of(shard).all(|lost| lost.node != to || (to == from && !has_refused))
+                && (keeps_layout(to) || Mutant::RepairsAbroad.enabled())
         };
-        match elsewhere.iter().chain(&additions).find(fits).copied() {
+        let addition = elsewhere.iter().chain(&additions).find(fits).copied().or_else(|| {
+            in_place::rebuild(records, observed, &removal, &moves).filter(|_| keeps_layout(from))
+        });
+        match addition {
             // On another node the replacement is added first. On the same node the lost voter must
             // be removed first.
-            Some(addition) if addition.to_node != removal.from_node => {
-                moves.push(v1::PlannedMove { from_node: removal.from_node, ..addition });
+            Some(addition) if addition.to_node != from => {
+                moves.push(v1::PlannedMove { from_node: from, ..addition });
             }
-            // Keep a damaged replica that still votes until a replacement can be placed.
-            None if lost_of(removal.shard)
-                .any(|lost| observed.damaged_voting.contains(&lost.id)) => {}
-            _ if has_two_voters(&records.map, removal.shard) => {}
+            // Keep a replica that still runs until a replacement can be placed.
+            None if has_refused
+                || lost_of(shard).any(|lost| observed.damaged_voting.contains(&lost.id)) => {}
+            _ if has_two_voters(&records.map, shard) => {}
             addition => moves.extend([Some(removal), addition].into_iter().flatten()),
         }
     }
     moves.extend(additions.into_iter().filter(|addition| lost_of(addition.shard).next().is_none()));
-    moves.retain(|step| !backed_off.contains(&step.shard));
-    if let Some(active) = active {
-        return operations::extend(records, active, &moves);
-    }
-    let failures = failures.unwrap_or(0);
-    begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
+    moves
 }
 
 /// Returns whether a shard has two voters. It must not lose one before the replacement votes.

@@ -53,10 +53,17 @@ impl<'a> Room<'a> {
     }
 
     /// Returns whether a node has space for a replica of a shard. Every move must leave the reserve
-    /// free, and one from the controller's plans their headroom.
-    pub(super) fn fit(&self, kind: OperationKind, shard: &v1::Shard, node: u64) -> Fit {
+    /// free, and one from the controller's plans their headroom, unless it restores a missing voter.
+    pub(super) fn fit(
+        &self,
+        kind: OperationKind,
+        shard: &v1::Shard,
+        step: &v1::OperationMove,
+    ) -> Fit {
+        let node = step.to_node;
         let Some(disk) = self.reach.disks.get(&node) else { return Fit::Now };
-        let is_planned = !is_requested(kind) && kind != OperationKind::Merge;
+        let restores = kind == OperationKind::Repair && step.from_node == 0;
+        let is_planned = !is_requested(kind) && kind != OperationKind::Merge && !restores;
         let margin = if is_planned { disk.headroom() } else { disk.reserve };
         let incoming = self.incoming.get(&node).copied().unwrap_or(0);
         let needed = [disk.used, margin, incoming, self.bytes(shard.id)];
@@ -77,9 +84,10 @@ impl<'a> Room<'a> {
         &self,
         kind: OperationKind,
         shard: &v1::Shard,
-        node: u64,
+        step: &v1::OperationMove,
     ) -> Result<bool, String> {
-        match self.fit(kind, shard, node) {
+        let node = step.to_node;
+        match self.fit(kind, shard, step) {
             // The move fails for that reason.
             _ if self.reach.ineligible.contains_key(&node) => Ok(true),
             Fit::No if !is_requested(kind) => {

@@ -63,7 +63,7 @@ pub(super) fn start_moves(records: &mut RecordSet, reach: &Reachability) {
             // These moves use no slots, and would all run at once when the link returns.
             continue;
         }
-        let fits = shard.map_or(Ok(true), |shard| room.admits(kind, shard, step.to_node));
+        let fits = shard.map_or(Ok(true), |shard| room.admits(kind, shard, step));
         match fits.and_then(|fits| Ok(fits && start_move(records, step, reach)?)) {
             Ok(true) => {
                 room.add(step.shard, step.from_node, step.to_node);

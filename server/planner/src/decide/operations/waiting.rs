@@ -80,7 +80,7 @@ fn message_of_move(
     } else if records.leaving.iter().any(|it| (it.shard, it.node) == (id, to_node)) {
         format!("n{to_node} to delete its former replica of s{id}")
     } else {
-        match Room::new(records, reach).fit(kind, shard, to_node) {
+        match Room::new(records, reach).fit(kind, shard, step) {
             Fit::Now => "other moves to end".to_owned(),
             Fit::Later => format!("disk space on n{to_node}, which its other moves may leave"),
             Fit::No => return Some(format!("{NO_ROOM}s{id} above the reserve of n{to_node}")),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::model::{Disk, Goal, MoveReason, PlacementPlan, Spread, Stall};
+use super::super::model::{Disk, Goal, Groups, MoveReason, PlacementPlan, Spread, Stall};
 use super::worlds::{node, shard, view};
 use super::*;
 
@@ -140,11 +140,12 @@ fn too_few_nodes_are_reported_and_no_replica_is_dropped() {
     view.nodes[0].role = NodeRole::Departing;
     let planned = checked(&view, &settings(3));
     assert_eq!(planned.copies(), 0);
-    let few = Stall::TooFewNodes { wanted: 3, possible: 2, shards: 4 };
+    let groups = Groups { shards: 3, has_meta: true };
+    let few = Stall::TooFewNodes { wanted: 3, possible: 2, groups };
     assert_eq!(planned.stalls, [few, Stall::NotEmptied { node: NodeId(1), replicas: 4 }]);
     assert_eq!(
         planned.stalls[0].to_string(),
-        "4 shards get fewer than 3 replicas: only 2 nodes may hold them. Add nodes"
+        "3 shards and the meta group get fewer than 3 replicas: only 2 nodes may hold them. Add nodes"
     );
     view.nodes.push(node(4, "a"));
     let planned = checked(&view, &settings(3));
@@ -161,7 +162,7 @@ fn full_disk_gets_nothing_and_is_reported() {
     // Each of the other three nodes has space for one replica.
     assert_eq!(planned.copies(), 3);
     let full = planned.stalls.iter().find_map(|stall| match stall {
-        Stall::DisksFull { shards, fill_max: 850, nodes } => Some((*shards, nodes.clone())),
+        Stall::DisksFull { replicas, fill_max: 850, nodes } => Some((*replicas, nodes.clone())),
         _ => None,
     });
     let full = full.expect("the stall is reported");

@@ -1,7 +1,7 @@
 //! Tests plans under layouts: every change between them, repairs, and a mutant.
 
 use super::super::check::PlanError;
-use super::super::model::{Goal, PlanStep, Stall};
+use super::super::model::{Goal, Groups, PlanStep, Stall};
 use super::worlds::{node, shard, view};
 use super::*;
 
@@ -61,7 +61,8 @@ fn a_lost_region_keeps_its_voters_until_the_layout_names_another() {
     lose(&mut before, 7..=9);
     let planned = plan(&before, &layout("abc", Goal::Repair));
     assert_eq!(planned.moves().count(), 0);
-    assert_eq!(planned.stalls, [Stall::RegionShort { region: "c".into(), wanted: 1, shards: 2 }]);
+    let groups = Groups { shards: 1, has_meta: true };
+    assert_eq!(planned.stalls, [Stall::RegionShort { region: "c".into(), wanted: 1, groups }]);
     let settings = layout("aabbd", Goal::Repair);
     let planned = plan(&before, &settings);
     assert_eq!(check(&before, &settings, &planned), Ok(()));

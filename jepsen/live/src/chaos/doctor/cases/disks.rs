@@ -51,7 +51,10 @@ pub(super) const CASES: &[Case<Steps>] = &[
         "capacity",
         "all disks are fuller than --disk-max",
         Layout::of(3, Equipment::Disks),
-        Expected { related: &["disk_filling"], ..Expected::of(Problem::CapacityLow, "") },
+        Expected {
+            related: &["disk_filling", "waiting_for_space"],
+            ..Expected::of(Problem::CapacityLow, "")
+        },
         |drill| Box::pin(capacity(drill)),
     ),
     case(

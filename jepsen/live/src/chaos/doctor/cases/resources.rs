@@ -1,4 +1,4 @@
-//! Tests a lack of memory or file handles, too many requests, and a hot or contended key.
+//! Tests a lack of memory, file handles or quota, too many requests, and a hot or contended key.
 
 use std::fs;
 
@@ -63,7 +63,27 @@ pub(super) const CASES: &[Case<Steps>] = &[
         Expected::of(Problem::KeysContended, ""),
         |drill| Box::pin(contended(drill)),
     ),
+    case(
+        "quota",
+        "a keyspace stores more than its quota",
+        LAYOUT,
+        Expected::of(Problem::QuotaExceeded, ""),
+        |drill| Box::pin(quota(drill)),
+    ),
 ];
+
+async fn quota(drill: &mut Drill) -> Result<(), String> {
+    const SET: &str = "coracle limit set size --keyspace default --stored";
+    for number in 0..8 {
+        let put = format!("coracle put order/{number} {}", "x".repeat(4_000));
+        drill.testbed.operator.run_line(&put).await?;
+    }
+    drill.begin().await?;
+    drill.testbed.operator.run_line(&format!("{SET} 1KiB")).await?;
+    drill.observe().await?;
+    drill.follow_advice("raise --stored");
+    drill.run_confirmed(&format!("{SET} 1GiB")).await
+}
 
 async fn memory(drill: &mut Drill) -> Result<(), String> {
     let pid = drill.testbed.cluster.pid(N3).ok_or("n3 is not running")?;

@@ -27,6 +27,8 @@ pub(super) const CASES: &[Case<Steps>] = &[case(
 )];
 
 async fn behind(drill: &mut Drill) -> Result<(), String> {
+    // The cluster ends as a standby, whose keyspaces and backups are its primary's.
+    drill.testbed.has_epilogue = false;
     let (_primary, url) = start_primary(drill).await?;
     let (cluster, operator) = (&mut drill.testbed.cluster, drill.testbed.operator.clone());
     let nodes = cluster.len();

@@ -97,7 +97,7 @@ async fn no_worker(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn late(drill: &mut Drill) -> Result<(), String> {
-    abandon(drill, SUBSCRIBE, 40).await?;
+    abandon(drill, &format!("{SUBSCRIBE} && coracle put order/1 paid"), 40).await?;
     drill.follow_advice("remove the subscription");
     drill.run_confirmed("coracle subscription rm mailer --yes").await
 }

@@ -26,6 +26,64 @@ fn end(records: &mut RecordSet, state: OperationState, now_ms: u64) {
     }
 }
 
+/// Builds a cluster with shards of 16 GiB. The disk of n2 has 100 GiB, of which `free` are left,
+/// and its `stuck` replicas cannot catch up. Each has its shard and the GiB that a new one needs.
+fn with_stuck(more: u64, free: u64, stuck: &[(u64, u64)]) -> (RecordSet, ObservedState, Instant) {
+    use prost::Message;
+
+    let (mut records, mut observed, now) = world(more);
+    records.operations.balancing_off = true;
+    let mut report = disk(free * GIB, 100 * GIB);
+    for &(shard, needed) in stuck {
+        let (replica, role) = (shard * 10 + 2, "follower".to_owned());
+        let status = v1::GroupStatus { shard, replica, role, term: 1, ..Default::default() };
+        report.replicas.push(status.encode_to_vec().into());
+        let (needed_bytes, freed_bytes) = (needed * GIB, 16 * GIB);
+        report.stuck.push(peer::StuckReplica { replica, needed_bytes, freed_bytes });
+        observed.bytes.insert(shard, needed_bytes);
+    }
+    observed.apply_report(2, &report, now - Duration::from_secs(10));
+    (records, observed, now)
+}
+
+#[test]
+fn a_replica_that_cannot_catch_up_is_discarded_only_to_make_room() {
+    let planned = |(mut records, observed, now): (RecordSet, ObservedState, Instant)| {
+        schedule(&mut records, &observed, now, NOW_MS);
+        records.operations.active().flat_map(routes).collect::<Vec<_>>()
+    };
+    let in_place = [(1, 2, 0), (1, 0, 2)];
+    assert_eq!(planned(with_stuck(0, 3, &[(1, 18)])), in_place);
+    assert_eq!(planned(with_stuck(0, 3, &[(1, 19)])), [], "it would enter the reserve");
+    assert_eq!(planned(with_stuck(1, 3, &[(1, 19)])), [(1, 2, 4)]);
+    assert_eq!(planned(with_stuck(0, 3, &[(1, 17), (2, 17)])), in_place, "one at a time");
+    assert_eq!(planned(with_stuck(0, 3, &[(1, 17), (2, 18)])), [], "both would grow");
+    let (records, mut observed, now) = with_stuck(0, 3, &[(1, 16)]);
+    observed.unreachable.insert(3, now);
+    assert_eq!(planned((records, observed, now)), [], "the others lack a quorum");
+}
+
+#[test]
+fn a_rebuild_resumes_on_a_disk_that_no_plan_would_fill_further() {
+    let (mut records, mut observed, now) = with_stuck(0, 1, &[(1, 16)]);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let advance_with = |records: &mut RecordSet, observed: &ObservedState| {
+        let (disks, bytes) = (observed.disks.clone(), observed.copy_sizes());
+        advance(records, &Reachability { disks, bytes, ..Reachability::default() }, NOW_MS);
+    };
+    advance_with(&mut records, &observed);
+    // The replica is gone, but its node has yet to report the freed space.
+    records.map.shards[1].replicas.retain(|replica| replica.node != 2);
+    observed.apply_report(2, &disk(GIB, 100 * GIB), now);
+    advance_with(&mut records, &observed);
+    assert_eq!(records.operations.list[0].state(), OperationState::Failed);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS + 60_000));
+    observed.apply_report(2, &disk(17 * GIB, 100 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS + 60_000));
+    advance_with(&mut records, &observed);
+    assert!(records.map.shards[1].replicas.iter().any(|it| it.node == 2 && it.joining));
+}
+
 #[test]
 fn a_node_under_its_reserve_gets_no_replicas() {
     let (mut records, mut observed, now) = world(1);
@@ -402,7 +460,7 @@ fn lost_node_is_repaired_while_its_decommission_is_paused() {
 }
 
 #[test]
-fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
+fn replaced_node_is_repaired_at_once_and_gone_once_it_has_no_replicas() {
     let (mut records, mut observed, now) = world(1);
     records.operations.balancing_off = true;
     records.map.nodes.iter_mut().for_each(|node| node.peer_address = format!("n{}:1", node.id));
@@ -427,9 +485,14 @@ fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
     let replicas = records.map.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
     replicas.filter(|replica| replica.node == 3).for_each(|replica| replica.node = 4);
     end(&mut records, OperationState::Done, NOW_MS);
-    assert!(!schedule(&mut records, &observed, now, NOW_MS), "its volume may come back");
-    assert!(schedule(&mut records, &observed, later, NOW_MS));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
     assert_eq!(records.map.nodes[2].state(), NodeState::Gone);
+
+    // The successor has restarted during the repair.
+    records.map.nodes[2].state = NodeState::Active.into();
+    observed.note_replaced(&records.map, |_| false, now);
+    assert!(!prune_nodes::mark_replaced_gone(&mut records, &observed, now), "n3 may return");
+    assert!(prune_nodes::mark_replaced_gone(&mut records, &observed, later));
     assert!(!schedule(&mut records, &observed, later, NOW_MS), "no change");
 }
 

@@ -1,0 +1,157 @@
+//! Estimates the bytes of a keyspace that a higher GC threshold would free.
+//!
+//! A value *ends* at the version that replaces or deletes it, or at which it expires. A small
+//! keyspace is read whole, and a larger one at points that are spread evenly over its bytes.
+
+use std::ops::Range;
+
+use crate::error::Error;
+use crate::state::engine::{Cursor, Engine};
+use crate::state::{garbage, key, value};
+
+/// Sample points of a keyspace that is too large to read whole.
+const POINTS: usize = 32;
+/// Entries and bytes after which a point ends. It has at least two entries, since the end of a value
+/// shows only in the one before it.
+const POINT_ENTRIES: usize = 32;
+const POINT_BYTES: usize = 128 << 10;
+/// Places that each point takes in turn, so that repeated estimates find what lies between two.
+const PHASES: u64 = 17;
+/// Spans of time for which the change log is measured.
+const RECORD_SPANS: u64 = 16;
+
+/// What a keyspace stores only for reads between two versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OldVersions {
+    /// The bytes of all the keyspace's versions, old or not.
+    pub keyspace_bytes: u64,
+    /// The ends of values, each with the bytes that it stands for.
+    pub values: Vec<(u64, u64)>,
+    /// The same for the change log, which `keyspace_bytes` does not count.
+    pub records: Vec<(u64, u64)>,
+}
+
+/// Consecutive entries of a store.
+#[derive(Default)]
+struct Point {
+    bytes: usize,
+    /// The end and size of each value that has an end.
+    ended: Vec<(u64, usize)>,
+    /// Whether no entry follows them.
+    is_last: bool,
+}
+
+/// Estimates what has ended above `after`, and at or below `upto`.
+pub(crate) fn estimate(
+    engine: &dyn Engine,
+    keyspace: u32,
+    (after, upto): (u64, u64),
+) -> Result<OldVersions, Error> {
+    if after >= upto {
+        return Ok(OldVersions::default());
+    }
+    let (keyspace_bytes, points) = read_points(engine, key::data_range(keyspace, b"", None), upto)?;
+    let mut found = OldVersions { keyspace_bytes, ..OldVersions::default() };
+    for point in &points {
+        let scale = keyspace_bytes as f64 / (points.len() * point.bytes) as f64;
+        let ended = point.ended.iter().filter(|(end, _)| after < *end && *end <= upto);
+        found.values.extend(ended.map(|(end, bytes)| (*end, (*bytes as f64 * scale) as u64)));
+    }
+    let bound = |span: u64| upto - (upto - after) / RECORD_SPANS * (RECORD_SPANS - span);
+    for span in 0..RECORD_SPANS {
+        let records = key::change_range(keyspace, bound(span) + 1..bound(span + 1) + 1);
+        found.records.push((bound(span + 1), engine.approximate_bytes_in(records)?));
+    }
+    Ok(found)
+}
+
+/// Returns the bytes of a range, and points that stand for equal parts of them.
+fn read_points(
+    engine: &dyn Engine,
+    range: Range<Vec<u8>>,
+    seed: u64,
+) -> Result<(u64, Vec<Point>), Error> {
+    let (view, bytes) = (engine.data_view()?, engine.approximate_bytes_in(range.clone())?);
+    let mut cursor = view.seek(range.clone(), false)?;
+    let Some(first) = cursor.entry()?.map(|(physical, _)| physical.to_vec()) else {
+        return Ok((0, Vec::new()));
+    };
+    let whole = read_point(&mut *cursor, POINTS)?;
+    // The engine may estimate a few entries as nothing.
+    let bytes = if bytes == 0 { whole.bytes as u64 } else { bytes };
+    let last = if whole.is_last { None } else { view.seek(range, true)?.next()? };
+    let Some((last, _)) = last else { return Ok((bytes, vec![whole])) };
+    let size_between = |from: &[u8], to: &[u8]| engine.approximate_bytes_in(from.into()..to.into());
+    let mut points = Vec::new();
+    for point in 0..POINTS as u64 {
+        let place = (point * PHASES + seed % PHASES, POINTS as u64 * PHASES);
+        cursor.seek_to(&garbage::key_at(&first, &last, bytes, place, size_between)?)?;
+        points.push(read_point(&mut *cursor, 1)?);
+    }
+    Ok((bytes, points))
+}
+
+/// Reads as much as `count` points may.
+fn read_point(cursor: &mut dyn Cursor, count: usize) -> Result<Point, Error> {
+    let (mut point, mut prefix, mut newer) = (Point::default(), Vec::new(), 0);
+    for read in 0.. {
+        let Some((physical, stored)) = cursor.entry()? else {
+            point.is_last = true;
+            break;
+        };
+        if read >= count * POINT_ENTRIES || (read >= 2 && point.bytes >= count * POINT_BYTES) {
+            break;
+        }
+        let bytes = physical.len() + stored.len();
+        point.bytes += bytes;
+        if let (Some((key, version)), Ok((tombstone, expires_at))) =
+            (key::split_data(physical), value::decode_header(stored))
+        {
+            let replaced_at = (key == prefix).then_some(newer);
+            let end = replaced_at.into_iter().chain((expires_at != 0).then_some(expires_at)).min();
+            // A tombstone may have to outlast its value, so it promises no space.
+            point.ended.extend(end.filter(|_| !tombstone).map(|end| (end, bytes)));
+            key.clone_into(&mut prefix);
+            newer = version;
+        }
+        cursor.advance();
+    }
+    Ok(point)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use coracle_storage_env::fs::faulty::FaultyFs;
+
+    use crate::state::{MapEngines, OpenState, ReplicaState};
+
+    #[test]
+    fn replaced_deleted_and_expired_values_count_at_their_ends() {
+        // The first keyspace is read whole.
+        for keys in [100_u32, 2_000] {
+            let engines = MapEngines::new(Arc::new(FaultyFs::new(1)));
+            let store = ReplicaState::open(&engines, Path::new("/s"), OpenState { create: true });
+            let store = store.expect("a healthy disk");
+            let mut batch = store.indexed_batch();
+            for number in 0..keys {
+                let (key, quarter) = (format!("{number:05}").into_bytes(), number * 4 / keys);
+                batch.put(1, &key, 10, &[0; 500], if quarter == 0 { 20 } else { 0 });
+                match quarter {
+                    1 => batch.delete(1, &key, 30),
+                    2 => batch.put(1, &key, 40, &[0; 500], 0),
+                    _ => {}
+                }
+            }
+            store.write(batch.into_batch()).expect("a healthy disk");
+            for (between, percent) in [((0, 19), 0), ((0, 20), 20), ((20, 40), 40), ((40, 99), 0)] {
+                let old = store.old_versions(1, between).expect("a healthy disk");
+                let bytes: u64 = old.values.iter().map(|(_, bytes)| bytes).sum();
+                let found = bytes * 100 / old.keyspace_bytes;
+                assert!(found.abs_diff(percent) <= percent / 4, "{keys}, {between:?}: {found} %");
+            }
+        }
+    }
+}
