@@ -9,7 +9,7 @@ use coracle_client::{Client, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
-use crate::harness::{refuse, shape, start};
+use crate::harness::{N1, refuse, shape, start};
 
 async fn filled(count: u32) -> (FakeCluster, Client) {
     let cluster = start(3, 4);
@@ -108,6 +108,24 @@ async fn two_silent_nodes_leave_time_for_the_third() {
             cluster.script(NodeId(node), []);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_with_a_short_deadline_diverts_no_put_from_a_healthy_leader() {
+    let (cluster, kv) = filled(4).await;
+    cluster.delay(Duration::from_millis(100));
+    let mut scans_at_leader = 0;
+    // Each scan asks a node at random.
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let mut pages = kv.scan(..).timeout(Duration::from_millis(20)).pages();
+        pages.try_next().await.expect_err("the deadline is too short");
+        scans_at_leader += cluster.take_requests().iter().filter(|it| it.node == N1).count();
+        kv.put("k00", "1").await.expect("a put");
+        let asked: Vec<_> = cluster.take_requests().iter().map(|it| it.node).collect();
+        assert_eq!(asked, [N1], "the put goes straight to the leader");
+    }
+    assert!(scans_at_leader > 0);
 }
 
 #[tokio::test(start_paused = true)]
