@@ -5,10 +5,13 @@ package coracle
 
 import (
 	"bytes"
+	"encoding/binary"
 	"math/rand/v2"
 	"slices"
 	"sort"
 	"strings"
+
+	"github.com/zeebo/xxh3"
 
 	v1 "coracle/v1"
 )
@@ -76,6 +79,12 @@ func (r *routes) entity(keyspace string, key []byte) (entity []byte, id uint32, 
 		key = key[:min(len(key), int(rule.Prefix))]
 	}
 	return key, info.GetId(), info != nil
+}
+
+// position returns an entity's place on the ring.
+func position(seed uint64, keyspace uint32, entity []byte) uint64 {
+	var buffer [64]byte
+	return xxh3.HashSeed(append(binary.BigEndian.AppendUint32(buffer[:0], keyspace), entity...), seed)
 }
 
 // shard returns the shard of a key, or nil.

@@ -1,6 +1,6 @@
 module coracle/coracleotel
 
-go 1.23
+go 1.23.0
 
 require (
 	coracle v0.0.0
