@@ -56,7 +56,8 @@ pub use scale::{Scale, ScaleChange, VotersChange};
 pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
 pub use upgrade::{NodeUpgrade, Upgrade};
 
-use self::calls::{Effect, RpcFuture};
+use self::calls::RpcFuture;
+use crate::attempts::Effect;
 use crate::cluster_header::any_cluster;
 use crate::driver::Driver;
 use crate::error::Error;
@@ -381,12 +382,14 @@ impl Admin {
             let usable = |node| table.address(node).is_some_and(|address| pool.is_usable(address));
             let node = route.choose_node(redirects as usize, None, usable);
             let address = node.and_then(|node| table.address(node)).unwrap_or_default();
-            let result = self.send(address, deadline, |node: Arc<Pipeline>| async move {
-                node.connection().admin().transfer_leader(request).await
-            });
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let result =
+                self.call_node(address, remaining, true, |node: Arc<Pipeline>| async move {
+                    node.connection().admin().transfer_leader(request).await
+                });
             let fault = match result.await {
                 Ok(response) => return Ok(NodeId(response.leader_node)),
-                Err(fault) => fault,
+                Err(error) => error.fault().cloned().ok_or(error)?,
             };
             redirects += 1;
             if fault.reason != Reason::NotLeader || redirects > FAST_RETRIES_MAX {

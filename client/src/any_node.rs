@@ -1,55 +1,49 @@
-//! Retries a request that any node may serve and that is safe to repeat: the opening of a watch, or
-//! a snapshot.
+//! Chooses the nodes for a request that any node may serve and that is safe to repeat: a part of a
+//! scan or delete-range, the opening of a watch, or a snapshot.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::attempts::{AttemptError, Attempts, Effect, Target};
 use crate::connection::fault_of;
-use crate::driver::{Driver, TIMEOUT_MAX, UNREACHABLE_AFTER, closed_error};
+use crate::driver::closed_error;
 use crate::error::Error;
-use crate::idleness::Busy;
 use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
-use crate::refusals::{AfterRefusal, Refusals};
-use crate::request::CallContext;
-use crate::resume::{choose_node, record_failure, time_limit};
-use crate::retry::{AttemptInfo, Decision, FAST_RETRIES_MAX, Failure, decide};
+use crate::retry::Failure;
 
-/// The retry state of one request. It does not keep the client alive.
-pub(crate) struct AnyNode {
-    driver: Weak<Driver>,
-    pub(crate) watcher: Arc<MapWatcher>,
-    attempt_timeout: Duration,
-    /// Timeout of each [`AnyNode::run`], retries included.
-    timeout: Duration,
+/// Divisor from a request's timeout to that of its first attempt. Three attempts then fit, and the
+/// third gets half the time, enough for a 1 MiB page on any working disk.
+const TIMEOUT_DIVISOR: u32 = 4;
+/// Minimum attempt timeout: a server may search for keys for 250 ms before it ends a page.
+const ATTEMPT_MIN: Duration = Duration::from_millis(300);
+
+/// One request's way over the nodes.
+pub(crate) struct AnyNode<'a> {
+    pub(crate) attempts: Attempts<'a>,
     /// The keys concerned. The leader of a single entity is asked first.
-    range: v1::ScanRequest,
-    /// Addresses that failed since the last success, oldest first.
+    range: &'a v1::ScanRequest,
+    /// Timeout of the request, retries included.
+    timeout: Duration,
+    /// Addresses that have failed, oldest first.
     failed_nodes: Vec<String>,
-    /// Backoffs since [`AnyNode::reset_backoff`].
-    backoffs: u32,
-    /// A watch makes no calls, but needs a current map whenever its stream breaks.
-    _busy: Busy,
 }
 
-impl AnyNode {
-    pub(crate) fn new(context: &CallContext, range: v1::ScanRequest) -> AnyNode {
-        let driver = &context.driver;
-        AnyNode {
-            driver: Arc::downgrade(driver),
-            watcher: driver.watcher.clone(),
-            attempt_timeout: driver.watcher.attempt_timeout(),
-            timeout: context.timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX),
-            range,
-            failed_nodes: Vec::new(),
-            backoffs: 0,
-            _busy: driver.watcher.idleness.keep_busy(),
-        }
+impl<'a> AnyNode<'a> {
+    pub(crate) fn new(
+        watcher: &'a MapWatcher,
+        range: &'a v1::ScanRequest,
+        effect: Effect,
+        timeout: Duration,
+    ) -> AnyNode<'a> {
+        watcher.budget.credit_call();
+        let attempts = Attempts::new(watcher, Target::AnyNode, effect, Instant::now() + timeout);
+        AnyNode { attempts, range, timeout, failed_nodes: Vec::new() }
     }
 
     /// Calls `send` with one node after another, until it succeeds, an error is final, or the
@@ -59,118 +53,130 @@ impl AnyNode {
         name: &str,
         send: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + self.timeout;
-        let (mut attempts, mut refusals, mut previous) = (0u32, Refusals::default(), None);
         loop {
-            let checked = self.watcher.check_seeds(deadline).await;
-            checked.map_err(|fault| Error::from_fault(fault, attempts, false))?;
-            attempts = attempts.saturating_add(1);
-            refusals.begin_attempt(self.watcher.pool.dialer().generation());
-            let time_limit = time_limit(self.attempt_timeout, self.timeout, attempts);
-            let until = deadline.min(Instant::now() + time_limit);
-            let pipeline = choose_node(&self.watcher, &self.range, &self.failed_nodes)
-                .map_err(|fault| Error::from_fault(fault, attempts, false))?;
-            let address = pipeline.connection().address();
-            let fault = match attempt(name, &pipeline, until, send(pipeline.clone())).await {
-                Ok(answer) => {
-                    self.failed_nodes.clear();
-                    return Ok(answer);
+            let (pipeline, limit) = self.begin(None).await?;
+            let (watcher, address) = (self.attempts.watcher, pipeline.connection().address());
+            let until = self.attempts.deadline.min(Instant::now() + limit);
+            let failed = match watcher.ask(&pipeline, until, send(pipeline.clone())).await {
+                Some(Ok(answer)) => return Ok(answer),
+                Some(Err(status)) => fault_of(&status, address).into(),
+                None => {
+                    AttemptError::timed_out(format!("{address} did not answer a {name} in time"))
                 }
-                // An attempt that the deadline cut short says less than the one before it.
-                Err(fault) if Instant::now() >= deadline => previous.take().unwrap_or(fault),
-                Err(fault) => fault,
             };
-            record_failure(&mut self.failed_nodes, address);
-            let failure = self.classify(&fault, deadline).await?;
-            let is_refused = failure == Failure::Unauthenticated && {
-                let next = refusals.record(&self.watcher, address, deadline).await;
-                matches!(next, AfterRefusal::Stop)
-            };
-            tracing::debug!(attempts, failure = %fault, "a {name} failed");
-            if is_refused || !self.back_off(failure, &fault, deadline).await {
-                let fault = self.watcher.routes.table().closed_if_awaited(fault);
-                return Err(Error::from_fault(fault, attempts, false));
+            self.failed(address, failed).await?;
+        }
+    }
+
+    /// Begins an attempt, on the `preferred` node if there is one. Returns its node and time limit.
+    pub(crate) async fn begin(
+        &mut self,
+        preferred: Option<Arc<Pipeline>>,
+    ) -> Result<(Arc<Pipeline>, Duration), Error> {
+        let watcher = self.attempts.watcher;
+        if watcher.pool.is_closed() {
+            return Err(closed_error());
+        }
+        watcher.idleness.record_call(Instant::now());
+        watcher.check_seeds(self.attempts.deadline).await.map_err(|fault| self.error(fault))?;
+        self.attempts.count = self.attempts.count.saturating_add(1);
+        let pipeline = preferred.or_else(|| self.choose_node()).ok_or_else(|| {
+            let fault = Fault::new(Reason::Unreachable, "no node is known");
+            self.error(fault.with_outcome(Outcome::NotApplied))
+        })?;
+        self.attempts.refusals.begin_attempt(pipeline.connection().generation());
+        Ok((pipeline, time_limit(watcher.attempt_timeout(), self.timeout, self.attempts.count)))
+    }
+
+    /// Waits before the next attempt, or returns the request's error.
+    pub(crate) async fn failed(
+        &mut self,
+        address: &str,
+        mut failed: AttemptError,
+    ) -> Result<(), Error> {
+        let (watcher, deadline) = (self.attempts.watcher, self.attempts.deadline);
+        failed.cut_short = Instant::now() >= deadline;
+        if failed.failure == Failure::Fatal {
+            if failed.fault.reason == Reason::UnknownKeyspace {
+                // Without an answer, the cached map decides.
+                drop(watcher.look_up_keyspace(&self.range.keyspace, deadline).await);
             }
-            previous = Some(fault);
+            failed.failure = watcher.failure_of(&failed.fault, &self.range.keyspace, None);
+            failed.fault = watcher.routes.table().closed_if_awaited(failed.fault);
         }
+        self.back_off(address, failed).await
     }
 
-    /// Prepares another [`AnyNode::run`] after the stream from `address` has failed. Returns the
-    /// error if it is final.
-    pub(crate) async fn recover(&mut self, address: &str, fault: Fault) -> Result<(), Error> {
+    /// Like [`AnyNode::failed`], but takes a node's word that the keyspace is gone or closed.
+    pub(crate) async fn back_off(
+        &mut self,
+        address: &str,
+        failed: AttemptError,
+    ) -> Result<(), Error> {
         record_failure(&mut self.failed_nodes, address);
-        let (failure, deadline) = (Failure::of(fault.reason, None), Instant::now() + self.timeout);
-        match self.back_off(failure, &fault, deadline).await {
-            true => Ok(()),
-            false => Err(Error::from_fault(fault, 1, false)),
-        }
-    }
-
-    /// Makes the next backoff the shortest.
-    pub(crate) fn reset_backoff(&mut self) {
-        self.backoffs = 0;
-    }
-
-    async fn classify(&self, fault: &Fault, deadline: Instant) -> Result<Failure, Error> {
-        let keyspace = &self.range.keyspace;
-        if fault.reason == Reason::UnknownKeyspace {
-            // Without an answer, the cached map decides.
-            drop(self.watcher.look_up_keyspace(keyspace, deadline).await);
-        }
-        let driver = self.driver.upgrade().ok_or_else(closed_error)?;
-        Ok(driver.failure_of(fault, keyspace, None))
-    }
-
-    /// Waits before the next attempt. Returns false if there is to be none.
-    async fn back_off(&mut self, failure: Failure, fault: &Fault, deadline: Instant) -> bool {
-        let retry_after_ms = fault.retry_after_ms;
-        let step = decide(&AttemptInfo {
-            failure,
-            backoffs: self.backoffs,
-            // Thousands of watches may fail together, so none retries without jitter.
-            fast_retries: FAST_RETRIES_MAX,
-            unresolved: false,
-            has_token: true,
-            retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
-            remaining: deadline.saturating_duration_since(Instant::now()),
-            jitter: self.watcher.random(),
-        });
-        if step.decision == Decision::Stop {
-            return false;
-        }
-        self.backoffs = self.backoffs.saturating_add(1);
+        let Some(step) = self.attempts.failed(address, failed).await else {
+            let last = self.attempts.last.take().expect("an attempt has failed");
+            return Err(self.error(last.fault));
+        };
         sleep(step.wait).await;
-        true
+        Ok(())
+    }
+
+    /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
+    /// come later, oldest failure first; nodes that are down come last.
+    fn choose_node(&self) -> Option<Arc<Pipeline>> {
+        let watcher = self.attempts.watcher;
+        let table = watcher.routes.table();
+        let leader = table.route_of_range(self.range).and_then(|route| route.leader.node);
+        let leader = leader.and_then(|node| table.address(node)).map(str::to_owned);
+        let leader = leader.filter(|address| watcher.pool.is_usable(address));
+        let mut candidates: Vec<String> = leader.into_iter().collect();
+        candidates.extend(watcher.candidates());
+        let proven = watcher.proven();
+        candidates.sort_by_key(|address| {
+            let rank = self.failed_nodes.iter().position(|failed| failed == address);
+            (!(watcher.is_healthy(&table, address) || proven.contains(address)), rank)
+        });
+        candidates.iter().find_map(|address| watcher.pool.get(address))
+    }
+
+    fn error(&self, fault: Fault) -> Error {
+        Error::from_fault(fault, self.attempts.count, false)
     }
 }
 
-/// Awaits one attempt, and records what it shows of the node's health.
-async fn attempt<T>(
-    name: &str,
-    pipeline: &Pipeline,
-    until: Instant,
-    sending: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Fault> {
-    let (connection, started) = (pipeline.connection(), Instant::now());
-    match timeout_at(until, sending).await {
-        Ok(Ok(answer)) => {
-            connection.record_response();
-            Ok(answer)
+/// Returns an attempt's timeout, chosen so that several attempts fit. Later attempts wait longer,
+/// because a part can be slow on a healthy node.
+fn time_limit(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
+    let first = attempt_timeout.min((timeout / TIMEOUT_DIVISOR).max(ATTEMPT_MIN));
+    first.saturating_mul(attempts.div_ceil(2))
+}
+
+/// Records `address` as the most recent failure.
+fn record_failure(failed: &mut Vec<String>, address: &str) {
+    failed.retain(|other| other != address);
+    failed.push(address.to_owned());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_attempts_fit_into_the_time_for_a_part() {
+        let ms = Duration::from_millis;
+        let of = |timeout| [1, 2, 3, 4, 5].map(|n| time_limit(ms(1_000), timeout, n).as_millis());
+        assert_eq!(of(ms(2_000)), [500, 500, 1_000, 1_000, 1_500]);
+        assert_eq!(of(ms(5_000)), [1_000, 1_000, 2_000, 2_000, 3_000], "not shortened");
+        assert_eq!(of(ms(400)), [300, 300, 600, 600, 900], "the minimum applies");
+    }
+
+    #[test]
+    fn latest_failure_is_retried_last() {
+        let mut failed = Vec::new();
+        for address in ["a", "b", "a"] {
+            record_failure(&mut failed, address);
         }
-        Ok(Err(status)) => {
-            connection.observe_error(&status);
-            let fault = fault_of(&status, connection.address());
-            if matches!(fault.reason, Reason::Unreachable | Reason::WrongCluster) {
-                connection.mark_down();
-            }
-            Err(fault)
-        }
-        Err(_) => {
-            if started.elapsed() >= UNREACHABLE_AFTER && connection.is_silent_since(started) {
-                connection.mark_down();
-            }
-            let message = format!("{} did not answer a {name} in time", connection.address());
-            Err(Fault::new(Reason::OutcomeUnknown, message))
-        }
+        assert_eq!(failed, ["b", "a"]);
     }
 }

@@ -1,15 +1,13 @@
-//! Keeps the gRPC channels to a node, separate ones for calls, scans and watches, and tracks
-//! whether the node is reachable.
+//! Keeps the gRPC channels to a node, separate ones for calls, scans and watches, and passes
+//! what happens on them to the node's judge (see `node_health`).
 
 use std::error::Error;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::v1::WatchMapRequest;
 use coracle_proto::v1::access_service_client::AccessServiceClient;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::backup_service_client::BackupServiceClient;
@@ -21,10 +19,9 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::queue_service_client::QueueServiceClient;
 use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
 use coracle_proto::v1::standby_service_client::StandbyServiceClient;
-use futures_util::future::{BoxFuture, join3};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -35,15 +32,11 @@ use crate::cluster_header::{ClusterHeader, Era};
 use crate::connector::{ConnectTimeout, Connector, Encryption};
 use crate::liveness::{IDLE_PING_INTERVAL, Liveness, PING_INTERVAL, PING_TIMEOUT, TrackedChannel};
 use crate::net::Net;
+use crate::node_health::{Event, NodeHealth, Verdict};
 use crate::renewal::Renewal;
 use crate::tls::HandshakeError;
 
-/// Wait before the first probe of an unreachable node. Short, because the node may only have
-/// restarted.
-const PROBE_DELAY_MIN: Duration = Duration::from_millis(100);
-
-/// Maximum wait between probes, so that a recovered node is noticed soon.
-const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
+mod prober;
 
 /// HTTP/2 receive windows per stream and per connection. Large enough for a fast link (4 MiB at 1
 /// ms is 32 Gbit/s). When they are full, the server waits.
@@ -70,9 +63,6 @@ const FRAME_BYTES: u32 = 64 << 10;
 
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
-
-/// The cheapest request: the node accepts it immediately and has no such map to send.
-const PROBE: WatchMapRequest = WatchMapRequest { from_epoch: u64::MAX };
 
 /// A channel that adds [`CallHeaders`] to every call.
 type ClusterChannel = InterceptedService<TrackedChannel, CallHeaders>;
@@ -125,6 +115,8 @@ pub(crate) struct Connection {
     factory: ChannelFactory,
     health: Mutex<NodeHealth>,
     went_down: Notify,
+    /// Held during a probe for a long attempt, so that such attempts share it.
+    probing: tokio::sync::Mutex<()>,
 }
 
 /// The place of one watch, or one wait for a task, on a channel. Dropping it frees the place.
@@ -135,16 +127,6 @@ struct ChannelFactory {
     endpoint: Endpoint,
     connector: Connector,
     headers: CallHeaders,
-}
-
-#[derive(Debug, Default)]
-struct NodeHealth {
-    /// The node failed and has answered no probe since, so calls prefer other nodes.
-    is_down: bool,
-    /// Failed calls and probes since the last answered call.
-    failures: u32,
-    /// Time of the last response of any kind.
-    last_response: Option<Instant>,
 }
 
 impl Dialer {
@@ -275,6 +257,7 @@ impl Dialer {
             factory,
             health: Mutex::default(),
             went_down: Notify::new(),
+            probing: tokio::sync::Mutex::default(),
         })
     }
 }
@@ -309,11 +292,6 @@ impl WatchSlot {
     pub(crate) fn queues(&self) -> QueueServiceClient<ClusterChannel> {
         QueueServiceClient::new(ClusterChannel::clone(&self.0))
     }
-}
-
-/// Completes when the node responds, even with an error, or the connection breaks.
-fn send_probe(channel: ClusterChannel) -> BoxFuture<'static, ()> {
-    Box::pin(async move { drop(ClusterServiceClient::new(channel).watch_map(PROBE).await) })
 }
 
 fn sensitive_header(secret: u64) -> AsciiMetadataValue {
@@ -351,11 +329,6 @@ impl Connection {
     /// Returns the era of the cluster that this connection addresses.
     pub(crate) fn era(&self) -> Era {
         self.cluster_header.era()
-    }
-
-    /// Reports the node's address if its error says that it belongs to another cluster.
-    pub(crate) fn observe_error(&self, status: &Status) {
-        self.cluster_header.observe_error(&self.address, status);
     }
 
     pub(crate) fn kv(&self) -> KvServiceClient<ClusterChannel> {
@@ -436,83 +409,54 @@ impl Connection {
         self.scan_liveness.progress_at()
     }
 
-    /// Records a response from the node, including an error response.
-    pub(crate) fn record_response(&self) {
+    /// Tells the node's judge what has happened.
+    pub(crate) fn report(&self, event: Event) {
         let mut health = self.health.lock();
-        (health.is_down, health.failures) = (false, 0);
-        health.last_response = Some(Instant::now());
+        let was_down = health.verdict() == Verdict::Down;
+        health.observe(event, Instant::now());
+        if health.verdict() == Verdict::Down && !was_down {
+            drop(health);
+            tracing::debug!(node = %self.address, "node is unreachable");
+            self.went_down.notify_waiters();
+        }
     }
 
-    /// Marks the node down after a failed connect, a broken connection or a timeout.
-    pub(crate) fn mark_down(&self) {
-        let mut health = self.health.lock();
-        // Many calls may notice the same break; count it once.
-        if health.is_down {
-            return;
+    /// Reports the error that a call got in place of a response. A node's own `UNREACHABLE`, which
+    /// has details, concerns one of its peers.
+    pub(crate) fn report_error(&self, status: &Status) {
+        let reason = fault_of(status, &self.address).reason;
+        let is_broken = reason == Reason::Unreachable && status.details().is_empty();
+        self.report_end(status, is_broken || reason == Reason::WrongCluster);
+    }
+
+    /// Reports the error that has ended a stream. It says nothing against the node unless the
+    /// stream `was_owing` a response.
+    pub(crate) fn report_end(&self, status: &Status, was_owing: bool) {
+        self.cluster_header.observe_error(&self.address, status);
+        if refusal_of(status).is_some() {
+            self.report(Event::Answered);
+        } else if was_owing {
+            self.report(Event::Broke);
         }
-        (health.is_down, health.failures) = (true, health.failures.saturating_add(1));
-        drop(health);
-        tracing::debug!(node = %self.address, "node is unreachable");
-        self.went_down.notify_waiters();
+    }
+
+    pub(crate) fn verdict(&self) -> Verdict {
+        self.health.lock().verdict()
     }
 
     /// Returns whether the node is believed to be reachable.
     pub(crate) fn is_usable(&self) -> bool {
-        !self.health.lock().is_down
-    }
-
-    /// Probes the node while it is down or silent. `is_waiting` tells whether the pipeline has
-    /// operations in flight. Never returns.
-    pub(crate) async fn probe(&self, is_waiting: impl Fn() -> bool) {
-        let calls =
-            self.liveness.close_when_silent(is_waiting, || send_probe(self.channel.clone()));
-        let scans =
-            self.scan_liveness.close_when_silent(|| false, || send_probe(self.scans.clone()));
-        join3(calls, scans, self.probe_while_down()).await;
-    }
-
-    /// Probes the node whenever it is down, so that calls need not. Never returns.
-    async fn probe_while_down(&self) {
-        loop {
-            let mut went_down = pin!(self.went_down.notified());
-            went_down.as_mut().enable();
-            if self.is_usable() {
-                went_down.await;
-            }
-            while !self.is_usable() {
-                let failures = self.health.lock().failures.clamp(1, 8);
-                sleep(PROBE_DELAY_MIN.saturating_mul(1 << (failures - 1)).min(PROBE_DELAY_MAX))
-                    .await;
-                let is_reachable = self.probe_once().await;
-                let mut health = self.health.lock();
-                // Keep the backoff: a node that answers probes may still fail calls.
-                match is_reachable {
-                    true => health.is_down = false,
-                    false if health.is_down => health.failures = health.failures.saturating_add(1),
-                    // A call was answered meanwhile.
-                    false => {}
-                }
-            }
-        }
-    }
-
-    /// Returns whether the node answers a request that needs no work.
-    pub(crate) async fn probe_once(&self) -> bool {
-        let result = timeout(PING_TIMEOUT, self.cluster().watch_map(PROBE)).await;
-        if let Ok(Err(status)) = &result {
-            self.observe_error(status);
-        }
-        result.is_ok_and(|answer| answer.err().is_none_or(|status| refusal_of(&status).is_some()))
+        self.verdict() != Verdict::Down
     }
 
     /// Returns whether the node has sent no response since `since`.
     pub(crate) fn is_silent_since(&self, since: Instant) -> bool {
-        self.health.lock().last_response.is_none_or(|at| at < since)
+        self.health.lock().last_response().is_none_or(|at| at < since)
     }
 
     /// Returns whether the node has ever responded.
     pub(crate) fn has_responded(&self) -> bool {
-        self.health.lock().last_response.is_some()
+        self.health.lock().last_response().is_some()
     }
 
     /// Completes when the node is next marked down.
@@ -535,7 +479,7 @@ pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
 }
 
 /// Returns whether a call failed because no connection could be opened.
-pub(crate) fn is_connect_error(status: &Status) -> bool {
+fn is_connect_error(status: &Status) -> bool {
     causes(status).any(|cause| cause.is::<ConnectError>())
 }
 

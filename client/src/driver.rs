@@ -1,5 +1,5 @@
-//! Runs the retry loop of a call until it gets a response, the policy (see `retry`) stops it, or
-//! its deadline passes.
+//! Runs the retry loop of a call to a shard until it gets a response, `attempts` stops it, or its
+//! deadline passes.
 //!
 //! All attempts of a write carry one request id. Once an attempt may have been applied, the call is
 //! *unresolved* until a result arrives. If it ends unresolved, its outcome is unknown, whatever the
@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::answer::value_may_be_missing;
+use crate::attempts::{AttemptError, Attempts, Effect, Target};
 use crate::busy::BusyEntities;
 use crate::cache_store::{CacheSettings, CacheStore};
 use crate::error::{Error, ErrorKind};
@@ -28,10 +29,8 @@ use crate::map_watcher::MapWatcher;
 use crate::mark::WriteMark;
 use crate::page_nodes::PageNodes;
 use crate::pipeline::{Pipeline, Tasks, WhenFull};
-use crate::refusals::Refusals;
 use crate::replica_selector::ReplicaSelector;
 use crate::retry::Failure;
-use crate::retry_budget::RetryBudget;
 use crate::route::{Leader, Route};
 use crate::session::{Consistency, OpenWrite};
 use crate::span::{CallSpan, ContextSource};
@@ -53,10 +52,6 @@ use clock::ClockCheck;
 pub(crate) use direct::DirectGet;
 use queues::PushOrder;
 
-/// Time without any response, while one is due, after which a node counts as down. A healthy node
-/// finishes its fastest request well within it.
-pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
-
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -72,7 +67,6 @@ pub(crate) struct Driver {
     pub(crate) page_nodes: PageNodes,
     clock: ClockCheck,
     pushes: PushOrder,
-    budget: RetryBudget,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
     hedging: [HedgePolicy; 2],
@@ -138,7 +132,6 @@ impl Driver {
             commit_turns: Turns::default(),
             lock_turns: Turns::default(),
             page_nodes: PageNodes::default(),
-            budget: RetryBudget::new(Instant::now()),
             selector: ReplicaSelector::default(),
             hedging: Default::default(),
             tasks,
@@ -170,7 +163,7 @@ impl Driver {
     }
 
     fn count_call(&self) {
-        self.budget.credit_call();
+        self.watcher.budget.credit_call();
         Counters::add(&self.counters.calls);
     }
 
@@ -214,26 +207,6 @@ impl Driver {
         route.ok().map(|route| route.shard)
     }
 
-    /// Classifies a node's error for a call on `keyspace`. See [`Failure::of`] for `leader`.
-    pub(crate) fn failure_of(
-        &self,
-        fault: &Fault,
-        keyspace: &str,
-        leader: Option<NodeId>,
-    ) -> Failure {
-        // One of the two maps is stale: the node may have been down when the keyspace was created.
-        let is_known = || self.watcher.routes.table().has_keyspace(keyspace);
-        let has_opened = || {
-            let (epoch, table) = (fault.number(metadata::MAP_EPOCH), self.watcher.routes.table());
-            epoch.is_some_and(|epoch| table.accepts_fence_after(keyspace, epoch))
-        };
-        match fault.reason {
-            Reason::UnknownKeyspace if is_known() => Failure::StaleRoute,
-            Reason::KeyspaceClosed if has_opened() => Failure::StaleRoute,
-            reason => Failure::of(reason, leader),
-        }
-    }
-
     /// Stops the background tasks and waits for them.
     pub(crate) async fn close(&self) {
         self.tasks.stop.cancel();
@@ -256,17 +229,11 @@ struct RetryLoop<'a> {
     span: Option<Box<CallSpan>>,
     call: Call,
     began: Instant,
-    deadline: Instant,
-    is_write: bool,
+    attempts: Attempts<'a>,
     /// The write's request id, allocated just before the first attempt.
     write: Option<OpenWrite>,
-    /// An attempt may have been applied. Cleared only when its stored result is a rejection.
-    unresolved: bool,
-    attempts: u32,
     /// Times that the attempt timeout is doubled.
     doublings: u32,
-    backoffs: u32,
-    fast_retries: u32,
     /// Rotates through the voters while no leader is known.
     rotation: usize,
     /// Target of the next attempt, if already chosen.
@@ -275,20 +242,8 @@ struct RetryLoop<'a> {
     avoid: Option<(NodeId, Leader)>,
     /// Replicas already tried. `Some` while a read should go to the nearest replica.
     tried: Option<Vec<NodeId>>,
-    refusals: Refusals,
     /// Whether the call has already refetched the map to find its keyspace.
     map_refetched: bool,
-    /// The previous failure. Reported if the call's deadline cuts the last attempt short.
-    last_error: Option<AttemptError>,
-}
-
-/// A failed attempt.
-struct AttemptError {
-    failure: Failure,
-    fault: Fault,
-    node: Option<NodeId>,
-    /// The call's deadline came before the attempt's own.
-    cut_short: bool,
 }
 
 impl<'a> RetryLoop<'a> {
@@ -304,27 +259,26 @@ impl<'a> RetryLoop<'a> {
         let timeout = call.timeout.unwrap_or_else(|| driver.operation_timeout());
         let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
         let trace = driver.settings.trace.as_ref();
+        let effect = if is_write { Effect::Write } else { Effect::Read };
+        let deadline = began + timeout.min(TIMEOUT_MAX);
         RetryLoop {
             span: trace.map(|it| it.begin_operation(&call.operation, &call.keyspace)),
             began,
-            deadline: began + timeout.min(TIMEOUT_MAX),
+            attempts: Attempts::new(&driver.watcher, Target::Shard, effect, deadline),
             driver,
             call,
-            is_write,
             write: None,
-            unresolved: false,
-            attempts: 0,
             doublings: 0,
-            backoffs: 0,
-            fast_retries: 0,
             rotation: (driver.watcher.random() * f64::from(u16::MAX)) as usize,
             next_node: None,
             avoid: None,
             tried: (!is_write && any_replica).then(Vec::new),
-            refusals: Refusals::default(),
             map_refetched: false,
-            last_error: None,
         }
+    }
+
+    fn is_write(&self) -> bool {
+        self.attempts.effect == Effect::Write
     }
 
     async fn run(&mut self) -> Result<Answer, Error> {
@@ -335,13 +289,10 @@ impl<'a> RetryLoop<'a> {
             let route = self.route().await?;
             let now = Instant::now();
             self.driver.watcher.idleness.record_call(now);
-            if now >= self.deadline {
-                return Err(match self.last_error.take() {
-                    Some(failed) => self.error(&route, failed),
-                    None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
-                });
+            if now >= self.attempts.deadline {
+                return Err(self.error(&route));
             }
-            self.refusals.begin_attempt(self.driver.watcher.pool.dialer().generation());
+            self.attempts.refusals.begin_attempt(self.driver.watcher.pool.dialer().generation());
             let failed = match self.attempt(&route).await {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
@@ -355,7 +306,8 @@ impl<'a> RetryLoop<'a> {
         let Call { keyspace, key, .. } = &self.call;
         let mut refetched = self.map_refetched;
         let give_up = |kind: ErrorKind, message: String| self.give_up(kind, message);
-        let route = self.driver.route(keyspace, key, self.deadline, &mut refetched, give_up).await;
+        let route =
+            self.driver.route(keyspace, key, self.attempts.deadline, &mut refetched, give_up).await;
         self.map_refetched = refetched;
         route
     }
@@ -375,8 +327,9 @@ impl<'a> RetryLoop<'a> {
         let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
         let avoid = avoid.map(|(node, _)| node);
-        let accepts =
-            |address: &str| !self.refusals.contains(address) && watcher.pool.is_usable(address);
+        let accepts = |address: &str| {
+            !self.attempts.refusals.contains(address) && watcher.pool.is_usable(address)
+        };
         let usable = |node| table.address(node).is_some_and(accepts);
         let node =
             self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
@@ -388,14 +341,9 @@ impl<'a> RetryLoop<'a> {
                 None => format!("shard {} has no voter in the map", route.shard),
             };
             let fault = Fault::new(Reason::Unreachable, message).with_outcome(Outcome::NotApplied);
-            return Err(AttemptError {
-                failure: Failure::StaleRoute,
-                fault,
-                node,
-                cut_short: false,
-            });
+            return Err(AttemptError { node, ..AttemptError::new(Failure::StaleRoute, fault) });
         };
-        self.attempts = self.attempts.saturating_add(1);
+        self.attempts.count = self.attempts.count.saturating_add(1);
         if let Some(request) = self.wait_request() {
             return Box::pin(self.attempt_wait(route, node, pipeline.connection(), request)).await;
         }
@@ -445,7 +393,8 @@ impl<'a> RetryLoop<'a> {
                 Ok(answer)
             }
             Err((failure, fault)) => {
-                let cut_short = failure == Failure::TimedOut && Instant::now() >= self.deadline;
+                let cut_short =
+                    failure == Failure::TimedOut && Instant::now() >= self.attempts.deadline;
                 Err(AttemptError { failure, fault, node: Some(node), cut_short })
             }
         }
@@ -453,7 +402,7 @@ impl<'a> RetryLoop<'a> {
 
     /// Returns the shard if the call needs its quorum.
     fn quorum_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let needs_quorum = self.is_write || self.call.consistency == Consistency::Linearizable;
+        let needs_quorum = self.is_write() || self.call.consistency == Consistency::Linearizable;
         needs_quorum.then_some(shard)
     }
 
@@ -462,7 +411,7 @@ impl<'a> RetryLoop<'a> {
         if self.driver.settings.fresh_request_ids {
             self.write = None;
         }
-        if self.is_write && self.write.is_none() {
+        if self.is_write() && self.write.is_none() {
             self.write = Some(self.driver.open_write(route.shard));
         }
         let id = self.write.as_ref().map(|write| {

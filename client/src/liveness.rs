@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -117,7 +118,7 @@ impl Liveness {
     pub(crate) async fn close_when_silent(
         &self,
         is_waiting: impl Fn() -> bool,
-        probe: impl Fn() -> BoxFuture<'static, ()>,
+        probe: impl Fn() -> BoxFuture<'static, Result<(), Status>>,
     ) {
         loop {
             self.requested.notified().await;

@@ -8,29 +8,35 @@
 //! a primary.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::join;
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt, SeedableRng, TryRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
 use crate::connector::NAME_SERVER_IS_LATE;
 use crate::distance::Distance;
 use crate::idleness::Idleness;
+use crate::node_health::Event;
 use crate::pipeline::{Pipeline, Pool};
+use crate::retry::Failure;
+use crate::retry_budget::RetryBudget;
 use crate::route::{RouteTable, Routes};
 use crate::session::Session;
+use crate::topology::NodeId;
 
+mod fetch;
 mod install;
+mod reports;
 mod seeds;
 
 use install::with_epoch;
@@ -43,10 +49,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How long the client watches a node without a cluster before it asks the others.
 const EMPTY_NODE_WAIT: Duration = Duration::from_millis(250);
-
-/// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
-/// a node that is cut off from its peers keeps serving its old map.
-const KEYSPACE_SOURCES: usize = 2;
 
 /// Nodes that must be down without ever having responded before the client suspects a firewall. Each
 /// further node that it tried could then cost a connect timeout.
@@ -72,6 +74,7 @@ pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,
     pub(crate) pool: Pool,
     pub(crate) session: Arc<Session>,
+    pub(crate) budget: RetryBudget,
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
@@ -118,6 +121,7 @@ impl MapWatcher {
             routes: Routes::new(),
             pool,
             session,
+            budget: RetryBudget::new(Instant::now()),
             era: RwLock::default(),
             seeds,
             seed_check: SeedCheck::default(),
@@ -234,6 +238,26 @@ impl MapWatcher {
             None => self.candidates().into_iter().find(|other| self.pool.is_usable(other)),
         };
         other.and_then(|other| self.pool.get(&other)).or(Some(direct))
+    }
+
+    /// Classifies a node's error for a call on `keyspace`. See [`Failure::of`] for `leader`.
+    pub(crate) fn failure_of(
+        &self,
+        fault: &Fault,
+        keyspace: &str,
+        leader: Option<NodeId>,
+    ) -> Failure {
+        // One of the two maps is stale: the node may have been down when the keyspace was created.
+        let is_known = || self.routes.table().has_keyspace(keyspace);
+        let has_opened = || {
+            let (epoch, table) = (fault.number(metadata::MAP_EPOCH), self.routes.table());
+            epoch.is_some_and(|epoch| table.accepts_fence_after(keyspace, epoch))
+        };
+        match fault.reason {
+            Reason::UnknownKeyspace if is_known() => Failure::StaleRoute,
+            Reason::KeyspaceClosed if has_opened() => Failure::StaleRoute,
+            reason => Failure::of(reason, leader),
+        }
     }
 
     pub(crate) fn seeds(&self) -> &[String] {
@@ -380,13 +404,11 @@ impl MapWatcher {
             why = self.watch_stream(&pipeline, &mut got_map) => why,
             () = pipeline.connection().went_down() => Status::unavailable("went down"),
         };
-        pipeline.connection().observe_error(&why);
+        // A timeout has been reported as such.
+        pipeline.connection().report_end(&why, !got_map && why.code() != Code::DeadlineExceeded);
         let is_refused = refusal_of(&why).is_some();
         if is_refused {
-            pipeline.connection().record_response();
             self.pool.dialer().request_read();
-        } else if !got_map {
-            pipeline.connection().mark_down();
         }
         tracing::debug!(node = address, %why, heard = got_map, "map watch ended");
         *self.last_failure.lock() = Some(format!("{address}: {}", why.message()));
@@ -407,10 +429,15 @@ impl MapWatcher {
         let mut client = pipeline.connection().cluster();
         let have = self.routes.table().epoch().unwrap_or(0);
         let opening = client.watch_map(with_epoch(WatchMapRequest { from_epoch: 0 }, Some(have)));
+        let sent_at = Instant::now();
+        let timed_out = |message: &'static str| {
+            self.report_timeout(pipeline, sent_at, None);
+            Status::deadline_exceeded(message)
+        };
         let mut maps = match timeout(self.attempt_timeout(), opening).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return status,
-            Err(_) => return Status::deadline_exceeded("no answer"),
+            Err(_) => return timed_out("no answer"),
         };
         let mut is_initialized = false;
         loop {
@@ -426,12 +453,12 @@ impl MapWatcher {
                 },
                 false => match timeout(self.attempt_timeout(), maps.message()).await {
                     Ok(next) => next,
-                    Err(_) => return Status::deadline_exceeded("no map"),
+                    Err(_) => return timed_out("no map"),
                 },
             };
             match next {
                 Ok(Some(WatchMapResponse { delta: Some(delta), .. })) => {
-                    pipeline.connection().record_response();
+                    pipeline.connection().report(Event::Answered);
                     let until = Instant::now() + self.attempt_timeout();
                     if let Err(status) = self.apply(&delta, pipeline, until).await {
                         return status;
@@ -439,7 +466,7 @@ impl MapWatcher {
                 }
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
-                    pipeline.connection().record_response();
+                    pipeline.connection().report(Event::Answered);
                     is_initialized = !map.cluster_id.is_empty();
                     let until = Instant::now() + self.attempt_timeout() * 2;
                     if let Err(status) = self.check_and_install(map, until).await {
@@ -469,115 +496,6 @@ impl MapWatcher {
                 }
             }
         }
-    }
-
-    /// Fetches a map, unless more than `maps_seen` maps have arrived by now. Asks `preferred`
-    /// first: the node that reported the stale route has a newer one.
-    pub(crate) async fn refresh(&self, maps_seen: u64, preferred: Option<&str>, until: Instant) {
-        let Ok(_guard) = timeout_at(until, self.refresh_lock.lock()).await else {
-            return;
-        };
-        if self.routes.table().maps_received() > maps_seen {
-            return;
-        }
-        // Another node may have answered in its place.
-        let preferred = preferred.filter(|it| self.pool.is_usable(it)).map(str::to_owned);
-        let others =
-            self.candidates().into_iter().filter(|address| Some(address) != preferred.as_ref());
-        for address in preferred.clone().into_iter().chain(others) {
-            if self.fetch(&address, until).await.is_ok() || until <= Instant::now() {
-                return;
-            }
-        }
-    }
-
-    /// Fetches a map, and with it the cluster time, whatever has arrived before. Waits out an
-    /// outage, but fails at once if a round over all nodes brings a rejection and no map.
-    pub(crate) async fn fetch_new(&self, until: Instant) -> Result<(), Fault> {
-        let mut backoff = BACKOFF_FIRST;
-        while Instant::now() < until {
-            self.idleness.record_call(Instant::now());
-            self.check_seeds(until).await?;
-            let mut rejection = None;
-            for address in self.candidates() {
-                match self.fetch(&address, until).await {
-                    Ok(()) => return Ok(()),
-                    Err(_) if until <= Instant::now() => break,
-                    Err(status) => rejection = rejection_of(&status, &address).or(rejection),
-                }
-            }
-            if let Some(fault) = rejection {
-                return Err(fault);
-            }
-            let pause = backoff.mul_f64(0.5 + self.random() / 2.0);
-            tokio::time::sleep_until(until.min(Instant::now() + pause)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
-        }
-        Err(Fault::new(Reason::Unreachable, "no node answers"))
-    }
-
-    /// Fetches maps until one has the keyspace or [`KEYSPACE_SOURCES`] nodes have answered without
-    /// it. Fails if the keyspace is still unknown and no node returned a map.
-    pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> Result<(), Fault> {
-        let is_known = || self.routes.table().has_keyspace(name);
-        let misses = self.lookup_misses.load(Ordering::Relaxed);
-        let mut failure = Fault::new(Reason::Unreachable, "no node answers");
-        let Ok(_guard) = timeout_at(until, self.lookup_lock.lock()).await else {
-            return if is_known() { Ok(()) } else { Err(failure) };
-        };
-        // The first miss may have begun before this call; the second cannot have.
-        if is_known() || self.lookup_misses.load(Ordering::Relaxed) >= misses + 2 {
-            return Ok(());
-        }
-        let mut answers = 0;
-        for address in self.candidates() {
-            match self.fetch(&address, until).await {
-                Ok(()) => answers += 1,
-                Err(status) => failure = rejection_of(&status, &address).unwrap_or(failure),
-            }
-            if is_known() {
-                return Ok(());
-            }
-            if answers == KEYSPACE_SOURCES || until <= Instant::now() {
-                break;
-            }
-        }
-        self.lookup_misses.fetch_add(u64::from(answers > 0), Ordering::Relaxed);
-        if answers > 0 { Ok(()) } else { Err(failure) }
-    }
-
-    /// Waits until the map has a keyspace that is known to exist. Polls other nodes as well, since
-    /// the watched node may be cut off.
-    pub(crate) async fn wait_for_keyspace(&self, name: &str, until: Instant) -> bool {
-        let mut backoff = BACKOFF_FIRST;
-        let polling = async {
-            while Instant::now() + backoff < until {
-                sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
-                drop(self.look_up_keyspace(name, until).await);
-            }
-            tokio::time::sleep_until(until).await;
-        };
-        tokio::select! {
-            biased;
-            () = self.routes.wait(|table| table.has_keyspace(name).then_some(())) => true,
-            () = polling => false,
-        }
-    }
-
-    /// Fetches and installs one node's map. Repeats a rejected request if the files have changed.
-    fn fetch<'a>(&'a self, address: &'a str, until: Instant) -> BoxFuture<'a, Result<(), Status>> {
-        Box::pin(async move {
-            let dialer = self.pool.dialer();
-            let generation = dialer.generation();
-            let result = self.fetch_once(address, until).await;
-            let is_rejected =
-                result.as_ref().is_err_and(|why| rejection_of(why, address).is_some());
-            match is_rejected && dialer.renew(generation, until).await {
-                true => self.fetch_once(address, until).await,
-                false => result,
-            }
-        })
     }
 
     /// Completes when a round over all nodes has brought a rejection and no map, and the files hold

@@ -33,7 +33,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::adaptive_limit::Access;
-use crate::connection::{Connection, fault_of, refusal_of};
+use crate::connection::{Connection, fault_of};
+use crate::node_health::Event;
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
 
@@ -89,8 +90,6 @@ struct PipelineInner {
     limiter: Arc<NodeLimiter>,
     counters: Arc<Counters>,
     streams: Mutex<Streams>,
-    /// Held during a probe, so that calls share it.
-    probing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -146,8 +145,8 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let (streams, probing) = Default::default();
-        let inner = Arc::new(PipelineInner { connection, limiter, counters, streams, probing });
+        let streams = Mutex::default();
+        let inner = Arc::new(PipelineInner { connection, limiter, counters, streams });
         let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
             let has_waiting = |it: &Arc<OpenStream>| !it.state.lock().waiting.is_empty();
@@ -155,7 +154,7 @@ impl Pipeline {
                 let streams = probed.streams.lock();
                 streams.current.iter().chain(&streams.silent).any(has_waiting)
             };
-            stopped.run_until_cancelled(probed.connection.probe(is_waiting)).await;
+            stopped.run_until_cancelled(probed.connection.keep_probing(is_waiting)).await;
         });
         Pipeline { inner, tracker, stop: stop.drop_guard() }
     }
@@ -172,15 +171,6 @@ impl Pipeline {
     /// Returns whether a response has come too late for its caller since `since`.
     pub(crate) fn was_late_since(&self, since: Instant) -> bool {
         self.inner.streams.lock().late_response_at.is_some_and(|at| at >= since)
-    }
-
-    /// Returns whether the node has responded since `since`, if necessary to a probe.
-    pub(crate) async fn shows_life_since(&self, since: Instant) -> bool {
-        let (connection, _probing) = (self.connection(), self.inner.probing.lock().await);
-        if connection.is_silent_since(since) && connection.probe_once().await {
-            connection.record_response();
-        }
-        !connection.is_silent_since(since)
     }
 
     /// Queues an operation, for which the node has `timeout` from `now`.
@@ -339,19 +329,20 @@ impl InFlight {
     }
 
     /// Makes later operations use a new stream if this one has been silent for `span`. Returns
-    /// whether it has.
-    pub(crate) fn leave_if_silent(&self, span: Duration) -> bool {
+    /// the time since it last moved.
+    pub(crate) fn leave_if_silent(&self, span: Duration) -> Duration {
         let inner = &self.pipeline.inner;
         let owed_since = self.stream.state.lock().owed_since;
         let moved_at = owed_since.max(inner.connection.progress_at());
-        let is_silent = moved_at.is_some_and(|since| since.elapsed() >= span);
+        let still = moved_at.map_or(Duration::ZERO, |since| since.elapsed());
         let mut streams = inner.streams.lock();
-        if let Some(left) = streams.current.take_if(|it| is_silent && Arc::ptr_eq(it, &self.stream))
+        if let Some(left) =
+            streams.current.take_if(|it| still >= span && Arc::ptr_eq(it, &self.stream))
         {
             streams.silent.push_front(left);
             streams.silent.truncate(SILENT_STREAMS_MAX);
         }
-        is_silent
+        still
     }
 
     /// Abandons the operation. Returns whether it was sent; if not, it never will be.
@@ -407,7 +398,7 @@ async fn run_stream(
         }
     };
     while let Some(batch) = responses.message().await? {
-        inner.connection.record_response();
+        inner.connection.report(Event::Answered);
         inner.limiter.follow_window(batch.window);
         inner.deliver(state, batch.responses);
     }
@@ -447,12 +438,9 @@ impl PipelineInner {
             let closed = StreamState { is_closed: true, ..StreamState::default() };
             std::mem::replace(&mut *state.lock(), closed)
         };
-        // Only a break with operations in flight marks the node down. After a graceful close, the
-        // next connection shows whether the node still serves.
-        match &result {
-            Err(status) if refusal_of(status).is_some() => self.connection.record_response(),
-            Err(_) if !waiting.is_empty() => self.connection.mark_down(),
-            _ => {}
+        // After a graceful close, the next connection shows whether the node still serves.
+        if let Err(status) = &result {
+            self.connection.report_end(status, !waiting.is_empty());
         }
         let why =
             result.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));

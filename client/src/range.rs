@@ -22,11 +22,12 @@ use futures_util::{Stream, TryStreamExt};
 use tonic::{Response, Status, Streaming};
 
 use crate::answer::{Served, Version};
+use crate::attempts::Effect;
 use crate::connection::Connection;
 use crate::driver::{Call, TIMEOUT_MAX};
 use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::request::{CallContext, Pending};
-use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
+use crate::resume::{AfterPart, Resumable, ResumingCall};
 use crate::scan::KeyRange;
 
 /// Builder of a delete-range. Awaiting it yields [`DeletedRange`]; [`DeleteRange::stream`] reports
@@ -260,15 +261,15 @@ impl RangeDeleter {
         let response_lost = std::mem::take(&mut self.call.outcome_unknown) && has_token;
         self.may_have_deleted |= response_lost || (has_token && report.is_ok());
         self.may_be_more.fetch_or(response_lost, Ordering::Relaxed);
-        let report = report.map_err(|error| match error {
-            StreamError::Closed => self.closed_error(),
-            StreamError::Fault(fault, attempts) => {
+        let report = report.map_err(|error| match error.fault() {
+            None => self.closed_error(),
+            Some(fault) => {
                 let outcome = match self.may_have_deleted {
                     true => Outcome::Unknown,
                     false if has_token => fault.outcome,
                     false => Outcome::NotApplied,
                 };
-                Error::from_fault(fault.with_outcome(outcome), attempts, true)
+                Error::from_fault(fault.clone().with_outcome(outcome), error.attempts(), true)
             }
         })?;
         let Some(report) = report else { return Ok(None) };
@@ -302,6 +303,7 @@ impl Resumable for v1::DeleteRangeRequest {
     type Part = v1::DeleteRangeResponse;
 
     const NAMES: (&'static str, &'static str) = ("delete-range", "progress");
+    const EFFECT: Effect = Effect::IdempotentChange;
 
     async fn open(
         request: tonic::Request<Self>,

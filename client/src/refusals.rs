@@ -16,16 +16,8 @@ pub(crate) struct Refusals {
     generation: u64,
     /// The address of each attempt that was refused with these credentials.
     addresses: Vec<String>,
-}
-
-/// The next step after a refusal.
-pub(crate) enum AfterRefusal {
-    /// Retry on any node: the credentials are newer than the refused ones.
-    Renewed,
-    /// Retry on the node at this address.
-    OtherNode(String),
-    /// Fail with the refusal.
-    Stop,
+    /// The node that should get the attempt after the last refusal.
+    pub(crate) next: Option<String>,
 }
 
 impl Refusals {
@@ -42,30 +34,29 @@ impl Refusals {
         self.addresses.iter().any(|refused| refused == address)
     }
 
-    /// Records that the node at `address` refused the attempt. The files are read again meanwhile;
-    /// only a call that would otherwise fail waits for that.
+    /// Records that the node at `address` refused the attempt, and returns whether the call goes
+    /// on. The files are read again meanwhile; only a call that would otherwise fail waits for that.
     pub(crate) async fn record(
         &mut self,
         watcher: &MapWatcher,
         address: &str,
         deadline: Instant,
-    ) -> AfterRefusal {
+    ) -> bool {
         let dialer = watcher.pool.dialer();
+        self.next = Some(address.to_owned());
         if dialer.generation() > self.generation {
-            return AfterRefusal::Renewed;
+            return true;
         }
         self.addresses.push(address.to_owned());
         let table = watcher.routes.table();
         let is_untried =
             |other: &String| !self.contains(other) && watcher.is_healthy(&table, other);
         let other = watcher.candidates().into_iter().find(is_untried);
-        if let Some(other) = other.filter(|_| self.addresses.len() < REFUSALS_MAX) {
+        if other.is_some() && self.addresses.len() < REFUSALS_MAX {
             dialer.request_read();
-            return AfterRefusal::OtherNode(other);
+            self.next = other;
+            return true;
         }
-        match dialer.renew(self.generation, deadline).await {
-            true => AfterRefusal::Renewed,
-            false => AfterRefusal::Stop,
-        }
+        dialer.renew(self.generation, deadline).await
     }
 }

@@ -1,5 +1,5 @@
 //! Decides what to do after a failed attempt. The policy is a pure function: time and randomness
-//! are inputs, and `driver` does the waiting and sending.
+//! are inputs, and `attempts` keeps the state between decisions.
 
 use std::time::Duration;
 
@@ -121,6 +121,8 @@ pub(crate) struct AttemptInfo {
     pub(crate) fast_retries: u32,
     /// The call is a write, and this or an earlier attempt may have been applied.
     pub(crate) unresolved: bool,
+    /// An empty budget does not end the call.
+    pub(crate) persists: bool,
     /// The retry budget has a token.
     pub(crate) has_token: bool,
     /// Minimum wait that the server requested.
@@ -172,7 +174,8 @@ impl RetryStep {
 ///
 /// - Never retries past the deadline.
 /// - Only retries that worsen an overload cost a token. An empty budget never stops an unresolved
-///   write, which must learn its outcome, but gives it the longest backoff.
+///   write, which must learn its outcome, or a call that persists. It gives them the longest
+///   backoff.
 /// - After `RetryWindowPassed` the shard may have evicted the result, so an unresolved write cannot
 ///   learn its outcome. Any other write was not applied and restarts under a new id.
 pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
@@ -233,7 +236,7 @@ fn back_off(info: &AttemptInfo, decision: Decision) -> RetryStep {
 }
 
 fn charge_budget(info: &AttemptInfo, step: RetryStep) -> RetryStep {
-    let step = match (info.has_token, info.unresolved) {
+    let step = match (info.has_token, info.unresolved || info.persists) {
         (true, _) => step,
         (false, true) => back_off(&AttemptInfo { backoffs: u32::MAX, ..*info }, step.decision),
         (false, false) => RetryStep::STOP,
@@ -254,6 +257,7 @@ mod tests {
             backoffs: 0,
             fast_retries: 0,
             unresolved: false,
+            persists: false,
             has_token: true,
             retry_after: None,
             remaining: Duration::from_secs(5),
@@ -387,6 +391,7 @@ mod tests {
             let unresolved = AttemptInfo { unresolved: true, ..no_tokens };
             assert_ne!(decide(&unresolved).decision, Decision::Stop, "{failure:?}");
             assert_eq!(decide(&unresolved).wait, BACKOFF_MAX / 2, "{failure:?}");
+            assert_eq!(decide(&AttemptInfo { persists: true, ..no_tokens }), decide(&unresolved));
         }
         // Retries that do not worsen an overload are free.
         for failure in [

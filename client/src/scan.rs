@@ -1,5 +1,5 @@
 //! Streams a range as keys or pages, without gaps or duplicates. The serving node merges the
-//! shards; `resume` picks that node and handles failures.
+//! shards; `resume` handles failures.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
@@ -15,12 +15,13 @@ use futures_util::stream::try_unfold;
 use tonic::{Response, Status, Streaming};
 
 use crate::answer::{KeyValue, Version};
+use crate::attempts::Effect;
 use crate::cache_store::CacheStore;
 use crate::connection::Connection;
-use crate::driver::{TIMEOUT_MAX, closed_error};
+use crate::driver::TIMEOUT_MAX;
 use crate::error::Error;
 use crate::request::{CallContext, version_zero_error};
-use crate::resume::{AfterPart, Reading, Resumable, ResumingCall, StreamError};
+use crate::resume::{AfterPart, Reading, Resumable, ResumingCall};
 
 mod list;
 mod renewal;
@@ -261,10 +262,7 @@ impl Pager {
             }
             self.checked = true;
         }
-        let page = self.pages.next().await.map_err(|error| match error {
-            StreamError::Closed => closed_error(),
-            StreamError::Fault(fault, attempts) => Error::from_fault(*fault, attempts, false),
-        })?;
+        let page = self.pages.next().await?;
         if let Some(page) = &page {
             self.pages.observe(page.served.iter().chain(&page.steps), page.version);
             if let Some(cache) = self.cache.take() {
@@ -284,6 +282,7 @@ impl Resumable for v1::ScanRequest {
     type Part = v1::ScanResponse;
 
     const NAMES: (&'static str, &'static str) = ("scan", "page");
+    const EFFECT: Effect = Effect::Read;
 
     async fn open(
         request: tonic::Request<Self>,

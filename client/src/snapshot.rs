@@ -9,7 +9,8 @@ use futures_util::future::BoxFuture;
 
 use crate::answer::Version;
 use crate::any_node::AnyNode;
-use crate::driver::closed_error;
+use crate::attempts::Effect;
+use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::request::{CallContext, Get, MultiGet};
@@ -30,11 +31,13 @@ impl Snapshot {
     /// Asks any node to fix a version.
     pub(crate) fn take(context: CallContext) -> BoxFuture<'static, Result<Snapshot, Error>> {
         Box::pin(async move {
-            let mut nodes = AnyNode::new(&context, v1::ScanRequest::default());
+            let (driver, range) = (context.driver.clone(), v1::ScanRequest::default());
+            let timeout = context.timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
+            let mut nodes = AnyNode::new(&driver.watcher, &range, Effect::Read, timeout);
             let taking = nodes.run("snapshot", |pipeline: Arc<Pipeline>| async move {
                 pipeline.connection().feed().snapshot(v1::SnapshotRequest {}).await
             });
-            let response = context.driver.stop_token().run_until_cancelled_owned(taking).await;
+            let response = driver.stop_token().run_until_cancelled_owned(taking).await;
             let version = Version(response.ok_or_else(closed_error)??.into_inner().version);
             Ok(Snapshot { context, version })
         })

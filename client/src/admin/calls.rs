@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::v1;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::Admin;
-use crate::connection::{fault_of, is_connect_error};
+use crate::attempts::{AttemptError, Attempts, Effect};
+use crate::connection::fault_of;
 use crate::driver::closed_error;
 use crate::error::Error;
+use crate::in_turn::InTurn;
 use crate::pipeline::Pipeline;
+use crate::retry::Failure;
 
 /// A request in flight to one node.
 pub(super) trait RpcFuture<T>: Future<Output = Result<Response<T>, Status>> + Send {}
@@ -48,17 +50,6 @@ fn downcast<T: Any>(response: AnyResponse) -> T {
 /// Pauses before retrying a read whose connection broke.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(100)];
 
-/// Effect of a call on the cluster, which decides its retries and the outcome of its error.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Effect {
-    /// No change.
-    Read,
-    /// A change that may be sent again, whatever became of earlier attempts.
-    IdempotentChange,
-    /// A change that must not be applied twice.
-    Change,
-}
-
 impl Admin {
     pub(super) fn timeout(&self) -> Duration {
         self.driver.operation_timeout()
@@ -74,32 +65,14 @@ impl Admin {
         is_write: bool,
         call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
-        self.call_node_erased(address, timeout, is_write, erase(call)).await.map(downcast)
-    }
-
-    fn call_node_erased<'a>(
-        &'a self,
-        address: &'a str,
-        timeout: Duration,
-        is_write: bool,
-        call: AnyCall<'a>,
-    ) -> BoxFuture<'a, Result<AnyResponse, Error>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + timeout;
-            let mut result = self.send_erased(address, deadline, &call).await;
-            let mut attempts = 1;
-            for pause in RETRY_PAUSES {
-                let is_broken = |fault: &Fault| fault.reason == Reason::Unreachable;
-                if is_write || !result.as_ref().is_err_and(is_broken) || Instant::now() >= deadline
-                {
-                    break;
-                }
-                tokio::time::sleep(pause).await;
-                attempts += 1;
-                result = self.send_erased(address, deadline, &call).await;
-            }
-            result.map_err(|fault| Error::from_fault(fault, attempts, is_write))
-        })
+        let (effect, pauses) = match is_write {
+            true => (Effect::Change, &[][..]),
+            false => (Effect::Read, &RETRY_PAUSES[..]),
+        };
+        let (addresses, deadline) = ([address.to_owned()], Instant::now() + timeout);
+        let mut turn = InTurn::new(&self.driver.watcher, &addresses, effect, deadline);
+        turn.pauses = pauses.iter();
+        self.send_in_turn(turn, timeout, erase(call)).await.map(downcast)
     }
 
     /// Tries the nodes in turn until one answers. A change moves on to the next node only if it is
@@ -130,7 +103,7 @@ impl Admin {
         self.call_in_turn(&candidates, timeout, node_timeout, effect, call).await
     }
 
-    /// Returns the nodes to try, starting with the first one that answers a read.
+    /// Returns the nodes to try, starting with the first one that answers a probe.
     pub(super) fn responsive_first(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.timeout();
@@ -154,102 +127,66 @@ impl Admin {
         effect: Effect,
         call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
-        let call = erase(call);
-        self.call_in_turn_erased(candidates, timeout, node_timeout, effect, call)
-            .await
-            .map(downcast)
+        let (watcher, deadline) = (&self.driver.watcher, Instant::now() + timeout);
+        watcher.check_seeds(deadline).await.map_err(|fault| Error::from_fault(fault, 0, false))?;
+        let turn = InTurn::new(watcher, candidates, effect, deadline);
+        self.send_in_turn(turn, node_timeout, erase(call)).await.map(downcast)
     }
 
-    fn call_in_turn_erased<'a>(
+    fn send_in_turn<'a>(
         &'a self,
-        candidates: &'a [String],
-        timeout: Duration,
+        mut turn: InTurn<'a>,
         node_timeout: Duration,
-        effect: Effect,
         call: AnyCall<'a>,
     ) -> BoxFuture<'a, Result<AnyResponse, Error>> {
-        Box::pin(self.try_in_turn(candidates, timeout, node_timeout, effect, call))
-    }
-
-    async fn try_in_turn(
-        &self,
-        candidates: &[String],
-        timeout: Duration,
-        node_timeout: Duration,
-        effect: Effect,
-        call: AnyCall<'_>,
-    ) -> Result<AnyResponse, Error> {
-        let deadline = Instant::now() + timeout;
-        let checked = self.driver.watcher.check_seeds(deadline).await;
-        checked.map_err(|fault| Error::from_fault(fault, 0, false))?;
-        let (mut attempts, mut unresolved, mut refusal) = (0, false, None);
-        let mut last_fault =
-            Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
-        for (index, address) in candidates.iter().enumerate() {
-            if self.driver.is_closed() {
-                if unresolved {
-                    break;
+        Box::pin(async move {
+            let (is_change, mut refusal) = (turn.attempts.effect == Effect::Change, None);
+            self.driver.watcher.budget.credit_call();
+            while let Some(address) = turn.begin() {
+                match self.driver.is_closed() {
+                    true if turn.attempts.unresolved => break,
+                    true => return Err(closed_error()),
+                    false => {}
                 }
-                return Err(closed_error());
-            }
-            attempts += 1;
-            // An unanswered change cannot move on, so a silent node gets it only as the last one.
-            let needs_probe = effect == Effect::Change && index + 1 < candidates.len();
-            if needs_probe && let Err(fault) = self.probe(address, deadline).await {
-                last_fault = fault;
-                if Instant::now() >= deadline {
-                    break;
+                let deadline = turn.attempts.deadline;
+                // An unanswered change cannot move on, so a silent node gets it only as the last.
+                if is_change
+                    && !turn.is_last()
+                    && let Err(fault) = self.probe(address, deadline).await
+                {
+                    turn.failed(fault.into()).await;
+                    continue;
                 }
-                continue;
+                let until = deadline.min(Instant::now() + node_timeout);
+                let failed = match self.send(address, until, &call).await {
+                    Ok(response) => return Ok(response),
+                    Err(failed) => failed,
+                };
+                if failed.fault.reason == Reason::NoQuorum {
+                    refusal = Some(failed.fault.clone());
+                }
+                turn.failed(failed).await;
             }
-            let until = deadline.min(Instant::now() + node_timeout);
-            last_fault = match self.send_erased(address, until, &call).await {
-                Ok(response) => return Ok(response),
-                Err(fault) => fault,
+            let Attempts { last, unresolved, count, .. } = turn.attempts;
+            let no_node = Fault::new(Reason::Unreachable, "no node is known");
+            let last = last.map_or(no_node.with_outcome(Outcome::NotApplied), |last| last.fault);
+            // Nodes that are down or empty come last, and must not hide why a member cannot serve.
+            let fault = match last.reason {
+                _ if unresolved => last.with_outcome(Outcome::Unknown),
+                Reason::Unreachable | Reason::OutcomeUnknown | Reason::NotInitialized => {
+                    refusal.unwrap_or(last)
+                }
+                _ => last,
             };
-            unresolved |= effect != Effect::Read && last_fault.outcome == Outcome::Unknown;
-            let try_next_node = matches!(
-                last_fault.reason,
-                Reason::Unreachable
-                    | Reason::WrongCluster
-                    | Reason::OutcomeUnknown
-                    | Reason::Draining
-                    | Reason::NotLeader
-                    | Reason::NoQuorum
-                    // One node may lack the newest policy or CA file.
-                    | Reason::Unauthenticated
-                    // The node may have joined without having a map yet. If no node has a cluster,
-                    // the last one's error is returned.
-                    | Reason::NotInitialized
-            );
-            if !try_next_node || (effect == Effect::Change && unresolved) {
-                break;
-            }
-            if last_fault.reason == Reason::NoQuorum {
-                refusal = Some(last_fault.clone());
-            }
-        }
-        // Nodes that are down or empty come last, and must not hide why a member cannot serve.
-        let is_absent = matches!(
-            last_fault.reason,
-            Reason::Unreachable | Reason::OutcomeUnknown | Reason::NotInitialized
-        );
-        if is_absent && !unresolved {
-            last_fault = refusal.unwrap_or(last_fault);
-        }
-        Err(match unresolved {
-            true => Error::from_fault(last_fault.with_outcome(Outcome::Unknown), attempts, true),
-            false => Error::from_fault(last_fault, attempts, effect == Effect::Change),
+            Err(Error::from_fault(fault, count, unresolved || is_change))
         })
     }
 
-    /// Fails unless the node answers a read within the attempt timeout, if only with an error.
+    /// Fails unless the node answers a probe within the attempt timeout, if only with an error.
     async fn probe(&self, address: &str, deadline: Instant) -> Result<(), Fault> {
         let until = deadline.min(Instant::now() + self.driver.watcher.attempt_timeout());
-        let answer = self.send(address, until, |node: Arc<Pipeline>| async move {
-            node.connection().cluster().get_map(v1::GetMapRequest {}).await
-        });
-        match answer.await {
+        let answer = self.send(address, until, |node| node.connection().probe()).await;
+        match answer.map_err(|failed| failed.fault) {
             Err(Fault {
                 reason: Reason::Unreachable | Reason::OutcomeUnknown, message, ..
             }) => Err(Fault::new(Reason::Unreachable, message).with_outcome(Outcome::NotApplied)),
@@ -257,60 +194,39 @@ impl Admin {
         }
     }
 
-    /// Sends a call to one node, and once more if it refuses credentials that have been renewed.
-    pub(super) async fn send<T: Any + Send, F: RpcFuture<T>>(
+    /// Makes one attempt. Its failure is fatal unless another node may do better.
+    async fn send<'a, T>(
         &self,
         address: &str,
         until: Instant,
-        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
-    ) -> Result<T, Fault> {
-        self.send_erased(address, until, &erase(call)).await.map(downcast)
-    }
-
-    fn send_erased<'a>(
-        &'a self,
-        address: &'a str,
-        until: Instant,
-        call: &'a AnyCall<'_>,
-    ) -> BoxFuture<'a, Result<AnyResponse, Fault>> {
-        Box::pin(async move {
-            self.driver.watcher.idleness.record_call(Instant::now());
-            let dialer = self.driver.watcher.pool.dialer();
-            let generation = dialer.generation();
-            let result = self.send_once(address, until, call).await;
-            let is_refused = matches!(result, Err(Fault { reason: Reason::Unauthenticated, .. }));
-            if is_refused && dialer.renew(generation, until).await {
-                return self.send_once(address, until, call).await;
-            }
-            result
-        })
-    }
-
-    async fn send_once(
-        &self,
-        address: &str,
-        until: Instant,
-        call: &AnyCall<'_>,
-    ) -> Result<AnyResponse, Fault> {
-        let Some(pipeline) = self.driver.watcher.pool.get(address) else {
-            return Err(Fault::invalid("address", format!("{address:?} is not host:port")));
+        call: impl FnOnce(Arc<Pipeline>) -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<T, AttemptError> {
+        let watcher = &self.driver.watcher;
+        watcher.idleness.record_call(Instant::now());
+        let Some(pipeline) = watcher.pool.get(address) else {
+            return Err(Fault::invalid("address", format!("{address:?} is not host:port")).into());
         };
-        match timeout_at(until, call(pipeline.clone())).await {
-            Ok(Ok(response)) => {
-                pipeline.connection().record_response();
-                Ok(response)
+        let fault = match watcher.ask(&pipeline, until, call(pipeline.clone())).await {
+            Some(Ok(response)) => return Ok(response),
+            Some(Err(status)) => fault_of(&status, address),
+            None => {
+                return Err(AttemptError::timed_out(format!("no answer from {address} in time")));
             }
-            Ok(Err(status)) => {
-                // Later calls then prefer other addresses, such as a tunnel.
-                if is_connect_error(&status) {
-                    pipeline.connection().mark_down();
-                }
-                Err(fault_of(&status, address))
-            }
-            Err(_) => {
-                let message = format!("no answer from {address} in time");
-                Err(Fault::new(Reason::OutcomeUnknown, message))
-            }
-        }
+        };
+        let failure = match fault.reason {
+            Reason::Unreachable
+            | Reason::WrongCluster
+            | Reason::OutcomeUnknown
+            | Reason::Draining
+            | Reason::NotLeader
+            | Reason::NoQuorum => Failure::ReplicaFailed,
+            // The node may have joined without having a map yet. If no node has a cluster, the last
+            // one's error is returned.
+            Reason::NotInitialized => Failure::ReplicaFailed,
+            // One node may lack the newest policy or CA file.
+            Reason::Unauthenticated => Failure::Unauthenticated,
+            _ => Failure::Fatal,
+        };
+        Err(AttemptError::new(failure, fault))
     }
 }

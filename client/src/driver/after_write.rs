@@ -42,7 +42,7 @@ impl RetryLoop<'_> {
             return None;
         }
         // A replica waits in vain for a forged index, so leave time for the leader.
-        let share = self.deadline.saturating_duration_since(Instant::now()) / 2;
+        let share = self.attempts.deadline.saturating_duration_since(Instant::now()) / 2;
         match timeout(share, self.attempt_nearest(route)).await.ok()?? {
             // The mark may be the cause: nodes refuse an index beyond their log.
             Err(failed) if matches!(failed.failure, Failure::Fatal | Failure::TimedOut) => None,

@@ -88,10 +88,10 @@ impl Driver {
     pub(crate) async fn resume(&self, call: Call, get: DirectGet) -> Result<Answer, Error> {
         let DirectGet { route, node, began, in_flight, .. } = get;
         let mut retry_loop = RetryLoop::new(self, call, began);
-        retry_loop.attempts = 1;
+        retry_loop.attempts.count = 1;
         let failed = {
             let pipeline = in_flight.pipeline().clone();
-            retry_loop.refusals.begin_attempt(pipeline.connection().generation());
+            retry_loop.attempts.refusals.begin_attempt(pipeline.connection().generation());
             let result =
                 retry_loop.await_answer(Some(&route), node, &pipeline, in_flight, began).await;
             retry_loop.lengthen_if_slow(&pipeline, began, &result);

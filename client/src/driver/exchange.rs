@@ -15,8 +15,9 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Status;
 
-use super::{RetryLoop, UNREACHABLE_AFTER};
+use super::RetryLoop;
 use crate::connection::{refusal_of, unreachable_message};
+use crate::node_health::silence_min;
 use crate::node_limiter::Slot;
 use crate::pipeline::{CHECKS_PER_LIMIT, Completion, InFlight, Pipeline, WhenFull};
 use crate::retry::Failure;
@@ -43,7 +44,7 @@ impl RetryLoop<'_> {
         }
         // An unresolved write always waits, because it must learn its outcome.
         if self.driver.settings.when_full == WhenFull::Refuse
-            && !self.unresolved
+            && !self.attempts.unresolved
             && pipeline.limiter().is_full()
         {
             let message = format!("the pipeline to node {node} is full");
@@ -69,18 +70,18 @@ impl RetryLoop<'_> {
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
         // Reserve time for the response. An unresolved write uses all the time it has.
-        let remaining = self.deadline.saturating_duration_since(Instant::now());
-        let reserved = match self.unresolved {
+        let remaining = self.attempts.deadline.saturating_duration_since(Instant::now());
+        let reserved = match self.attempts.unresolved {
             true => Duration::ZERO,
             false => self.driver.watcher.attempt_timeout().min(remaining / 4),
         };
         let limiter = pipeline.limiter();
-        let acquired = timeout_at(self.deadline - reserved, limiter.acquire(shard)).await;
+        let acquired = timeout_at(self.attempts.deadline - reserved, limiter.acquire(shard)).await;
         let table = self.driver.watcher.routes.table();
         let current_route =
             table.route(&self.call.keyspace, &self.call.key).unwrap_or_else(|_| route.clone());
         let (failure, reason, why) = match acquired {
-            Err(_) if self.unresolved => {
+            Err(_) if self.attempts.unresolved => {
                 (Failure::TimedOut, Reason::DeadlineNotApplied, "none was free in time")
             }
             Err(_) => {
@@ -109,10 +110,11 @@ impl RetryLoop<'_> {
         node: NodeId,
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
-        let until = self.deadline.min(Instant::now() + self.driver.watcher.attempt_timeout());
+        let until =
+            self.attempts.deadline.min(Instant::now() + self.driver.watcher.attempt_timeout());
         let limiter = pipeline.limiter();
         let slot = timeout_at(until, limiter.acquire(shard)).await.map_err(|_| {
-            // Nothing was sent, so do not mark the node down.
+            // Nothing was sent, so there is nothing to report about the node.
             match shard.filter(|shard| limiter.is_unresponsive(*shard)) {
                 Some(shard) => {
                     let message = format!("shard {shard} is unresponsive on node {node}");
@@ -140,7 +142,8 @@ impl RetryLoop<'_> {
         Counters::add(&self.driver.counters.requests);
         // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
-        let limit = self.attempt_limit().min(self.deadline.saturating_duration_since(started));
+        let limit =
+            self.attempt_limit().min(self.attempts.deadline.saturating_duration_since(started));
         let trace = self.span.as_ref().and_then(|it| it.attempt(pipeline.connection().address()));
         let in_flight = pipeline.clone().submit(slot, operation, (started, limit), trace);
         self.await_answer(route, node, pipeline, in_flight, started)
@@ -170,7 +173,7 @@ impl RetryLoop<'_> {
             // Nearly all responses come sooner. The rest is boxed to keep the future small.
             if self.doublings == 0 {
                 let first_check = started + self.attempt_limit() / CHECKS_PER_LIMIT;
-                sleep_until(self.deadline.min(first_check)).await;
+                sleep_until(self.attempts.deadline.min(first_check)).await;
             }
             Box::pin(self.runs_out(pipeline, lost)).await;
         };
@@ -218,7 +221,7 @@ impl RetryLoop<'_> {
         tokio::select! {
             biased;
             () = lost => {}
-            () = sleep_until(self.deadline) => {}
+            () = sleep_until(self.attempts.deadline) => {}
             () = self.falls_silent(pipeline), if self.doublings > 0 => {}
         }
     }
@@ -234,7 +237,7 @@ impl RetryLoop<'_> {
             };
             sleep(half).await;
             let is_alive =
-                has_moved() || timeout(half, pipeline.shows_life_since(since)).await == Ok(true);
+                has_moved() || timeout(half, connection.shows_life_since(since)).await == Ok(true);
             if !is_alive && !has_moved() {
                 return;
             }
@@ -242,28 +245,12 @@ impl RetryLoop<'_> {
     }
 
     /// Ends an attempt without a response, and returns its error. If the stream was silent, later
-    /// calls get a new one, and avoid the node.
+    /// calls get a new one.
     fn time_out(&self, in_flight: InFlight, started: Instant) -> Fault {
-        let (watcher, connection) = (&self.driver.watcher, in_flight.pipeline().connection());
-        // A short caller deadline is no evidence against the node.
-        let span = UNREACHABLE_AFTER.min(watcher.attempt_timeout());
-        // A window may leave a client a single call, whose lateness shows no failure. If all clients
-        // then avoided the node, their forwarded calls would have no window at all. But a node that
-        // hangs never lifts its window, so that excuses only one attempt.
-        let has_window = in_flight.pipeline().limiter().has_window();
-        let earlier = started.checked_sub(watcher.attempt_timeout());
-        let since = earlier.filter(|_| has_window).unwrap_or(started);
-        if in_flight.leave_if_silent(span)
-            && started.elapsed() >= span
-            // A node that has responded since may only have a stalled shard, whose calls would fill
-            // the other nodes' slots. The response that freed this call's slot does not count.
-            && connection.is_silent_since(since + Duration::from_millis(1))
-            // At any other address there may be a proxy, whose next stream reaches another node.
-            && watcher.routes.table().has_address(connection.address())
-        {
-            connection.mark_down();
-        }
-        let message = format!("no answer from {} in time", connection.address());
+        let (watcher, pipeline) = (&self.driver.watcher, in_flight.pipeline());
+        let still = in_flight.leave_if_silent(silence_min(watcher.attempt_timeout()));
+        watcher.report_timeout(pipeline, started, Some(still));
+        let message = format!("no answer from {} in time", pipeline.connection().address());
         match in_flight.withdraw() {
             true => Fault::new(Reason::OutcomeUnknown, message),
             false => Fault::new(Reason::DeadlineNotApplied, message),

@@ -53,10 +53,10 @@ impl RetryLoop<'_> {
         let (first, second) = (candidates.next()?, candidates.next());
         tried.push(first.node);
         let counters = &driver.counters;
-        if self.attempts == 0 {
+        if self.attempts.count == 0 {
             Counters::add(&counters.nearest);
         }
-        self.attempts = self.attempts.saturating_add(1);
+        self.attempts.count = self.attempts.count.saturating_add(1);
         let operation = self.build_operation(route);
         let era_of = |candidate: &Candidate| candidate.pipeline.connection().era();
         let (first_node, first_era) = (first.node, era_of(&first));
@@ -73,7 +73,8 @@ impl RetryLoop<'_> {
                 Ok(answer)
             }
             Err((failure, fault)) => {
-                let cut_short = failure == Failure::TimedOut && Instant::now() >= self.deadline;
+                let cut_short =
+                    failure == Failure::TimedOut && Instant::now() >= self.attempts.deadline;
                 let failed = AttemptError { failure, fault, node: Some(node), cut_short };
                 Err(self.fall_back(route, node, failed))
             }
@@ -122,7 +123,7 @@ impl RetryLoop<'_> {
         };
         // A hedge would be charged to the same limit.
         let is_limited =
-            self.last_error.as_ref().is_some_and(|last| last.failure == Failure::RateLimited);
+            self.attempts.last.as_ref().is_some_and(|last| last.failure == Failure::RateLimited);
         let delay = match self.driver.settings.hedge_reads && !is_limited {
             true => hedging.start_read(),
             false => None,

@@ -4,7 +4,6 @@
 //! watches. So it holds no slot of the pipeline, any number fit, and only an unanswered ping shows
 //! that its node is dead.
 
-use std::error::Error as _;
 use std::time::Duration;
 
 use coracle_proto::feed_keys::QUEUES;
@@ -21,6 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{AttemptError, Call, Driver, RetryLoop, closed_error};
 use crate::connection::{Connection, fault_of};
 use crate::error::Error;
+use crate::node_health::Event;
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::session::Consistency;
@@ -135,12 +135,17 @@ impl RetryLoop<'_> {
             () = connection.went_down() => {
                 (Failure::Unavailable, Reason::Unreachable, "is unreachable")
             }
-            () = sleep_until(until.min(self.deadline)) => {
+            () = sleep_until(until.min(self.attempts.deadline)) => {
                 (Failure::Unavailable, Reason::DeadlineNotApplied, "has not ended a wait in time")
             }
         };
         let fault = Fault::new(reason, format!("{address} {what}"));
-        Err(AttemptError { failure, fault, node: Some(node), cut_short: until > self.deadline })
+        Err(AttemptError {
+            failure,
+            fault,
+            node: Some(node),
+            cut_short: until > self.attempts.deadline,
+        })
     }
 
     fn end_wait(
@@ -152,17 +157,14 @@ impl RetryLoop<'_> {
     ) -> Result<Answer, AttemptError> {
         let status = match result {
             Ok(response) => {
-                connection.record_response();
+                connection.report(Event::Answered);
                 let applied = response.into_inner().is_due;
                 return Ok(Answer::Queue(v1::QueueResponse { applied, ..Default::default() }));
             }
             Err(status) => status,
         };
-        connection.observe_error(&status);
+        connection.report_error(&status);
         let fault = fault_of(&status, connection.address());
-        if status.source().is_some() || fault.reason == Reason::WrongCluster {
-            connection.mark_down();
-        }
         Err(self.classify(route, (node, connection.era()), fault))
     }
 }

@@ -84,8 +84,8 @@ impl RetryLoop<'_> {
         let leader = leader_of(&fault).filter(is_candidate);
         let failure = match fault.reason {
             // For a write, this reason has no other meaning.
-            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
-            _ => self.driver.failure_of(&fault, self.keyspace_of(&fault), leader),
+            Reason::VersionGone if self.is_write() => Failure::ComparedValueGone,
+            _ => watcher.failure_of(&fault, self.keyspace_of(&fault), leader),
         };
         AttemptError { failure, fault, node: Some(responder), cut_short: false }
     }

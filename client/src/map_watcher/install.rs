@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_proto::cluster;
 use coracle_proto::v1::{GetMapRequest, GetMapResponse, MapDelta, ShardMap};
-use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Status};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
 
 use super::{KnownCluster, MapWatcher};
 use crate::pipeline::Pipeline;
@@ -22,7 +22,7 @@ pub(super) fn with_epoch<T>(message: T, have: Option<u64>) -> Request<T> {
 }
 
 impl MapWatcher {
-    pub(super) async fn fetch_once(&self, address: &str, until: Instant) -> Result<(), Status> {
+    pub(super) async fn fetch(&self, address: &str, until: Instant) -> Result<(), Status> {
         let pipeline = self.pipeline(address)?;
         let have = self.routes.table().epoch();
         let response = self.get_map(&pipeline, have, until).await?;
@@ -65,21 +65,13 @@ impl MapWatcher {
     ) -> Result<GetMapResponse, Status> {
         let mut client = pipeline.connection().cluster();
         let until = until.min(Instant::now() + self.attempt_timeout());
-        match timeout_at(until, client.get_map(with_epoch(GetMapRequest {}, have))).await {
-            Ok(Ok(response)) => {
-                pipeline.connection().record_response();
-                Ok(response.into_inner())
-            }
-            Ok(Err(status)) => {
-                let node = pipeline.connection().address();
-                tracing::debug!(node, %status, "cannot fetch the shard map");
-                Err(status)
-            }
-            Err(_) => {
-                pipeline.connection().mark_down();
-                Err(Status::deadline_exceeded("no answer"))
-            }
-        }
+        let asking = client.get_map(with_epoch(GetMapRequest {}, have));
+        let result = self.ask(pipeline, until, asking).await;
+        let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded("no answer")));
+        let node = pipeline.connection().address();
+        result
+            .map(Response::into_inner)
+            .inspect_err(|status| tracing::debug!(node, %status, "cannot fetch the shard map"))
     }
 
     pub(super) fn install(&self, map: ShardMap) -> Result<(), Status> {
@@ -126,9 +118,6 @@ impl MapWatcher {
     }
 
     fn disconnect_departed(&self) {
-        let table = self.routes.table();
-        self.pool.retain(|address| {
-            table.has_address(address) || self.seeds.iter().any(|seed| seed == address)
-        });
+        self.pool.retain(|address| self.is_own(address));
     }
 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::{MapWatcher, Rejection};
+use crate::node_health::Event;
 
 /// Wait for the other seeds after the first map, if it names them all. They are probably down.
 const MEMBER_WAIT: Duration = Duration::from_millis(50);
@@ -72,7 +73,7 @@ impl MapWatcher {
         self.seed_check.conflict.lock().take_if(|_| !chosen.is_empty());
         for (seed, map) in chosen {
             if let Some(pipeline) = self.pool.get(seed) {
-                pipeline.connection().record_response();
+                pipeline.connection().report(Event::Answered);
             }
             // The watch reports a map that is unusable.
             drop(self.install(map));

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::{Pipeline, Tasks};
 use crate::cluster_header::Era;
 use crate::connection::{Connection, Dialer};
+use crate::node_health::{Event, Verdict};
 use crate::node_limiter::NodeLimiter;
 use crate::stats::Counters;
 
@@ -45,7 +46,7 @@ impl Pool {
         }
         let connection = self.dialer.dial(address)?;
         if old.is_some_and(|old| !old.connection().is_usable()) {
-            connection.mark_down();
+            connection.report(Event::Broke);
         }
         let limiter = match old {
             Some(old) => old.inner.limiter.clone(),
@@ -73,7 +74,16 @@ impl Pool {
 
     /// Returns whether the node at `address` is believed to be reachable.
     pub(crate) fn is_usable(&self, address: &str) -> bool {
-        self.by_address.lock().get(address).is_none_or(|pipeline| pipeline.connection().is_usable())
+        self.verdict(address) != Verdict::Down
+    }
+
+    pub(crate) fn verdict(&self, address: &str) -> Verdict {
+        self.by_address.lock().get(address).map_or(Verdict::Serving, |it| it.connection().verdict())
+    }
+
+    /// Returns whether the client has been closed or dropped.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.tasks.stop.is_cancelled()
     }
 
     /// Returns the sorted addresses whose connection `selects` accepts.

@@ -18,12 +18,16 @@ use tonic::{Status, Streaming};
 
 use super::resume_point::ResumePoint;
 use crate::any_node::AnyNode;
+use crate::attempts::{AttemptError, Effect};
 use crate::cluster_header::Era;
 use crate::connection::{WatchSlot, fault_of};
-use crate::driver::closed_error;
+use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::{Error, ErrorKind};
+use crate::idleness::Busy;
+use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
 use crate::request::CallContext;
+use crate::retry::Failure;
 
 /// Wait without any progress after which a watch moves to another node. Its own node may be cut off
 /// from the others, and then keeps repeating one resolved version.
@@ -107,10 +111,15 @@ impl RawWatch {
     }
 }
 
-/// The state of a watch between its responses.
+/// The state of a watch between its responses. It does not keep the client alive.
 struct WatchState {
-    nodes: AnyNode,
-    keyspace: String,
+    watcher: Arc<MapWatcher>,
+    /// The watched keys.
+    range: v1::ScanRequest,
+    /// Timeout of each opening, retries included.
+    timeout: Duration,
+    /// Backoffs since a stream last worked.
+    backoffs: u32,
     point: ResumePoint,
     checks: watch::Receiver<u64>,
     stream: Option<OpenStream>,
@@ -122,6 +131,8 @@ struct WatchState {
     on_outage: OnOutage,
     /// Time spent waiting on this stream since it last showed progress.
     stalled: Duration,
+    /// A watch makes no calls, but needs a current map whenever its stream breaks.
+    _busy: Busy,
 }
 
 /// A stream that a node has accepted. Dropping it ends both directions.
@@ -141,9 +152,12 @@ impl WatchState {
     ) -> WatchState {
         let v1::WatchRequest { keyspace, start, end, prefix, .. } = request.clone();
         let range = v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() };
+        let driver = &context.driver;
         WatchState {
-            keyspace: range.keyspace.clone(),
-            nodes: AnyNode::new(context, range),
+            watcher: driver.watcher.clone(),
+            range,
+            timeout: context.timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX),
+            backoffs: 0,
             point: ResumePoint::new(request),
             checks,
             stream: None,
@@ -152,6 +166,7 @@ impl WatchState {
             has_reopened: false,
             on_outage,
             stalled: Duration::ZERO,
+            _busy: driver.watcher.idleness.keep_busy(),
         }
     }
 
@@ -161,8 +176,8 @@ impl WatchState {
                 Err(error) if self.waits_out(&error) => error,
                 result => return result,
             };
-            tracing::warn!(keyspace = self.keyspace, %error, "cannot resume a watch, retrying");
-            let pause = OUTAGE_PAUSE.mul_f64(0.5 + self.nodes.watcher.random() / 2.0);
+            tracing::warn!(keyspace = self.range.keyspace, %error, "cannot resume a watch, retrying");
+            let pause = OUTAGE_PAUSE.mul_f64(0.5 + self.watcher.random() / 2.0);
             sleep(pause.max(error.retry_after().unwrap_or_default())).await;
         }
     }
@@ -177,14 +192,14 @@ impl WatchState {
 
     async fn try_next(&mut self) -> Result<v1::WatchResponse, Error> {
         loop {
-            let response = match self.read().await? {
-                Some(response) => response,
+            let response = match self.read().await {
+                Ok(response) => response,
                 // Boxed, because idle watches are many and this future is large.
-                None => Box::pin(self.open()).await?,
+                Err(ended) => Box::pin(self.open(ended)).await?,
             };
             self.check_origin().map_err(|fault| Error::from_fault(fault, 1, false))?;
             // A retired primary knows nothing of its successor's changes.
-            let current = self.nodes.watcher.pool.dialer().cluster_header().era();
+            let current = self.watcher.pool.dialer().cluster_header().era();
             if self.stream.take_if(|it| it.pipeline.connection().era() != current).is_some() {
                 self.has_reopened = true;
                 continue;
@@ -196,17 +211,18 @@ impl WatchState {
         }
     }
 
-    /// Returns the open stream's next response, or `None` if a new stream is needed.
-    async fn read(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
-        let Some(stream) = &mut self.stream else { return Ok(None) };
+    /// Returns the open stream's next response. Fails if a new stream is needed, with the address and
+    /// the error of the one that has ended.
+    async fn read(&mut self) -> Result<v1::WatchResponse, Option<(String, Fault)>> {
+        let Some(stream) = &mut self.stream else { return Err(None) };
         let (address, started) = (stream.pipeline.connection().address(), Instant::now());
         let patience = STALL_MAX.saturating_sub(self.stalled);
         let fault = match timeout(patience, stream.responses.message()).await {
             Ok(Ok(Some(response))) => {
                 self.stalled += started.elapsed();
                 // Not at a stream's first response: a node may accept watches and then fail them.
-                self.nodes.reset_backoff();
-                return Ok(Some(response));
+                self.backoffs = 0;
+                return Ok(response);
             }
             Ok(Ok(None)) => Fault::new(Reason::Unreachable, format!("{address} ended the watch")),
             Ok(Err(status)) => fault_of(&status, address),
@@ -214,18 +230,29 @@ impl WatchState {
                 Fault::new(Reason::Unreachable, format!("the watch on {address} has stalled"))
             }
         };
-        tracing::debug!(node = address, failure = %fault, "the stream of a watch ended");
         let address = address.to_owned();
         (self.stream, self.has_reopened) = (None, true);
-        self.nodes.recover(&address, fault).await?;
-        Ok(None)
+        Err(Some((address, fault)))
     }
 
-    /// Opens a stream and returns its first response.
-    async fn open(&mut self) -> Result<v1::WatchResponse, Error> {
+    /// Opens a stream in place of one that has `ended`, and returns its first response.
+    async fn open(&mut self, ended: Option<(String, Fault)>) -> Result<v1::WatchResponse, Error> {
+        let mut nodes = AnyNode::new(&self.watcher, &self.range, Effect::Read, self.timeout);
+        (nodes.attempts.persists, nodes.attempts.backoffs) = (true, self.backoffs);
+        if let Some((address, fault)) = ended {
+            let mut failed = AttemptError::from(fault);
+            // Only a new stream shows whether the node refuses the current credentials.
+            if failed.failure == Failure::Unauthenticated {
+                failed.failure = Failure::Unavailable;
+            }
+            nodes.attempts.count = 1;
+            nodes.back_off(&address, failed).await?;
+        }
         let (request, checks) = (self.point.request(), &self.checks);
         let send = |pipeline| open_stream(pipeline, request.clone(), checks.clone());
-        let (stream, first) = self.nodes.run("watch", send).await?;
+        let opened = nodes.run("watch", send).await;
+        self.backoffs = nodes.attempts.backoffs;
+        let (stream, first) = opened?;
         self.era.get_or_insert(stream.pipeline.connection().era());
         (self.stream, self.stalled) = (Some(stream), Duration::ZERO);
         Ok(first)
@@ -234,7 +261,7 @@ impl WatchState {
     /// Fails if the keyspace was replaced, or the cluster other than by a switchover. A request
     /// names neither, and the changes of the new one do not continue those of the old.
     fn check_origin(&mut self) -> Result<(), Fault> {
-        let watcher = &self.nodes.watcher;
+        let watcher = &self.watcher;
         let current = watcher.pool.dialer().cluster_header().era();
         if !self.era.is_some_and(|era| era.shares_history(current)) {
             let message = "a cluster that may lack writes has replaced the one where this watch \
@@ -245,14 +272,16 @@ impl WatchState {
         if self.keyspace_id.is_some() && !self.has_reopened {
             return Ok(());
         }
-        let Ok(route) = watcher.routes.table().route(&self.keyspace, &[]) else { return Ok(()) };
-        let Some((keyspace, _)) = route.map.requested_keyspace(&self.keyspace) else {
+        let Ok(route) = watcher.routes.table().route(&self.range.keyspace, &[]) else {
+            return Ok(());
+        };
+        let Some((keyspace, _)) = route.map.requested_keyspace(&self.range.keyspace) else {
             return Ok(());
         };
         if *self.keyspace_id.get_or_insert(keyspace.id) != keyspace.id {
             let message = format!(
                 "keyspace {:?} was deleted and created again: start again from a snapshot",
-                self.keyspace
+                self.range.keyspace
             );
             return Err(Fault::new(Reason::UnknownKeyspace, message));
         }

@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::testing::{Act, FakeCluster, Refusal};
+use coracle_client::scan::Scan;
+use coracle_client::testing::{Act, FakeCluster, Refusal, address};
 use coracle_client::{Consistency, ErrorKind, NodeId, Outcome};
 use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{N1, N2, N3, elect, number, refuse, start, until};
@@ -284,6 +286,53 @@ async fn an_empty_budget_does_not_end_an_open_write() {
     assert!(refused > 0, "the budget is empty");
     let counter = open.await.expect("no panic").expect("the stored result");
     assert_eq!(counter.value, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scans_pay_from_the_budget_and_one_that_has_begun_outlasts_it() {
+    let cluster = start(1, 1);
+    let kv = cluster.client().await;
+    for key in ["a", "b", "c"] {
+        kv.put(key, "1").await.expect("a put");
+    }
+    let first_page = async |scan: Scan| scan.pages().try_next().await;
+    let first = first_page(kv.scan(..)).await.expect("a scan").expect("a page");
+    cluster.take_requests();
+    cluster.refuse(u64::MAX, Refusal::new("OVERLOADED"));
+    let rest = kv.scan(..).resume(first.resume_token).stream();
+    let rest = tokio::spawn(rest.try_collect::<Vec<_>>());
+    for result in join_all((0..400).map(|_| first_page(kv.scan(..)))).await {
+        assert_eq!(result.expect_err("overloaded").kind(), ErrorKind::Overloaded);
+    }
+    let asked = cluster.requests_seen();
+    assert!((900..1_000).contains(&asked), "{asked} requests");
+    cluster.refuse(0, Refusal::new("OVERLOADED"));
+    assert_eq!(rest.await.expect("no panic").expect("the last page").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_budget_does_not_delay_administration_in_a_failover() {
+    let cluster = start(3, 1);
+    let kv = cluster.client().await;
+    cluster.refuse(u64::MAX, Refusal::new("OVERLOADED"));
+    join_all((0..800).map(|_| kv.get("a").into_future())).await;
+    let reader = kv.clone();
+    tokio::spawn(async move {
+        while reader.get("a").await.is_err() {
+            sleep(20 * MS).await;
+        }
+    });
+    // The order of the nodes is random.
+    for _ in 0..5 {
+        for node in [N1, N2, N3] {
+            kv.admin().node_status(&address(node)).await.expect("a status");
+        }
+        [N2, N3].into_iter().for_each(|node| cluster.freeze(node));
+        let started = Instant::now();
+        kv.admin().keyspaces().await.expect("node 1 answers");
+        assert!(started.elapsed() < 2_010 * MS, "{:?}", started.elapsed());
+        [N2, N3].into_iter().for_each(|node| cluster.thaw(node));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -222,6 +222,24 @@ async fn an_outage_ends_an_open_watch_only_if_it_has_a_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watches_pay_from_the_budget_and_outlast_it() {
+    let cluster = start(1, 1);
+    let kv = cluster.client().await;
+    let opened = join_all((0..200).map(|_| open(kv.watch(..).timeout(10 * SECOND)))).await;
+    let mut watches: Vec<_> = opened.into_iter().map(|(events, _)| events).collect();
+    cluster.refuse_watches(Some(Refusal::new("OVERLOADED")));
+    cluster.cut(N1);
+    join_all(watches.iter_mut().map(|events| read_for(events, SECOND))).await;
+    cluster.refuse(1, Refusal::new("OVERLOADED"));
+    assert_eq!(kv.put("a", "0").await.expect_err("no token is left").attempts(), 1);
+    cluster.refuse_watches(None);
+    let written = write(&kv, "a", 1).await;
+    for changes in join_all(watches.iter_mut().map(|events| catch_up(&kv, events))).await {
+        assert_eq!(changes, written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_watches_fail_without_a_request() {
     let kv = start(1, 1).client().await;
     for watch in [
