@@ -264,6 +264,9 @@ struct OverloadArgs {
     /// Keys to preload
     #[arg(long, default_value_t = 1_000_000, value_name = "K")]
     keys: u64,
+    /// Let each client also hold a watch, and scan with a short timeout; skips plain gRPC callers
+    #[arg(long)]
+    streams: bool,
     /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
@@ -445,7 +448,7 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, args.keys, 256, 1)?;
     let opts = SystemsOptions { program: program(args.program)?, dir: args.dir, workload };
     let window = Duration::from_secs(args.seconds);
-    let overload = Overload { rounds: args.rounds, window };
+    let overload = Overload { rounds: args.rounds, window, has_streams: args.streams };
     let mut results = Results::default();
     overload.run(&opts, &mut results, &progress).await?;
     println!("{}", overload::text(&results).unwrap_or_default());

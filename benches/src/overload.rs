@@ -1,5 +1,7 @@
 //! Measures goodput under overload: many clients offer a CPU-limited cluster twice their peak load.
 
+mod streams;
+
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use crate::report::{self, Row};
 use crate::results::Results;
 use crate::systems::{ComparedSystems, SHARDS, SystemsOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
+use streams::Streams;
 
 /// The start of the cells of Coracle's own clients.
 const OWN: &str = "overload";
@@ -56,6 +59,8 @@ pub struct Overload {
     pub rounds: usize,
     /// Measurement time per phase.
     pub window: Duration,
+    /// Whether Coracle's own clients also scan and watch. Plain gRPC callers are then left out.
+    pub has_streams: bool,
 }
 
 /// The clients of one row of the table, and their servers.
@@ -65,6 +70,8 @@ struct Subject<'a> {
     pids: Vec<u32>,
     /// The cluster whose memory is recorded.
     cluster: Option<&'a Cluster>,
+    /// The scans and watches of the same clients.
+    streams: Option<Streams>,
 }
 
 impl Overload {
@@ -96,7 +103,8 @@ impl Overload {
         self.measure_coracle(cluster, coracle, workload, results, progress).await?;
         let system =
             with_timeouts(etcd_callers, etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd));
-        let subject = Subject { cells: ETCD, system, pids: etcd.pids(), cluster: None };
+        let subject =
+            Subject { cells: ETCD, system, pids: etcd.pids(), cluster: None, streams: None };
         Overload { rounds: 1, ..self }.measure(subject, workload, results, progress).await
     }
 
@@ -110,17 +118,21 @@ impl Overload {
     ) -> Result<(), Failure> {
         // Warm the caches first, so that cache misses do not distort the result.
         read_all(loaded, workload).await?;
-        let subject = |cells, callers: System| {
+        let subject = |cells, callers: System, streams| {
             let system = with_timeouts(loaded, callers.bindings);
-            Subject { cells, system, pids: cluster.pids(), cluster: Some(cluster) }
+            Subject { cells, system, pids: cluster.pids(), cluster: Some(cluster), streams }
         };
         let clients = connect(&cluster.addresses(), CLIENTS)?;
         let own = System::from_clients(&clients, "default", loaded.checker.clone());
-        self.measure(subject(OWN, own), workload, results, progress).await?;
+        let streams = self.has_streams.then(|| Streams::start(&clients));
+        self.measure(subject(OWN, own, streams), workload, results, progress).await?;
         drop(clients);
+        if self.has_streams {
+            return Ok(());
+        }
         let plain = System::from_unary(&cluster.addresses(), CLIENTS, loaded.checker.clone())?;
         Overload { rounds: 1, ..self }
-            .measure(subject(PLAIN, plain), workload, results, progress)
+            .measure(subject(PLAIN, plain, None), workload, results, progress)
             .await
     }
 
@@ -133,7 +145,7 @@ impl Overload {
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        let Subject { cells, system, pids, cluster } = subject;
+        let Subject { cells, system, pids, cluster, streams } = subject;
         let _quota = match Quota::together(&pids, CORES) {
             Ok(quota) => quota,
             Err(failure) => {
@@ -151,6 +163,9 @@ impl Overload {
             row.per_second = tallies.answered as f64 / window.as_secs_f64();
             let memory = cluster.map(|cluster| cluster.memory_bytes() as f64 / f64::from(1 << 20));
             progress(&describe(&row, load.callers, memory));
+            if let Some(streams) = &streams {
+                progress(&format!("{cell}: streams {:?}", streams.take_counts()));
+            }
             Ok::<(Row, Option<f64>), Failure>((row, memory))
         };
         let mut record = |phase: &str, (row, memory): (Row, Option<f64>)| {

@@ -119,7 +119,8 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
             page.publish("limits", &limits(&results))?;
         }
         if runs(Part::Overload) {
-            let overload = Overload { rounds: timing.rounds, window: timing.overload };
+            let overload =
+                Overload { rounds: timing.rounds, window: timing.overload, has_streams: false };
             overload.run_on(&systems, &mut results, progress).await?;
             results.check_responses()?;
             if let Some(text) = overload::text(&results) {
