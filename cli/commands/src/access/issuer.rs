@@ -4,8 +4,8 @@ use std::path::Path;
 
 use coracle_client::admin::access::Issuer;
 use coracle_proto::credentials::Sha256;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use coracle_server_security::jwt::{check_authorities, check_keys, count_keys};
+use serde::Serialize;
 
 use crate::args::{self, Global, IssuerArgs};
 use crate::context::read_file;
@@ -36,12 +36,6 @@ struct IssuerView {
 struct Files {
     jwks: Option<String>,
     ca_pem: Option<String>,
-}
-
-/// A JWK set (RFC 7517).
-#[derive(Deserialize)]
-struct KeySet {
-    keys: Vec<Map<String, Value>>,
 }
 
 const COLUMNS: &[Column<IssuerView>] = &[
@@ -82,8 +76,8 @@ pub(super) async fn run(
 async fn set(args: IssuerArgs, global: &Global, output: &Output) -> Result<(), Failure> {
     // The files must hold no secret, because all monitors can read the policy.
     let files = Files {
-        jwks: args.jwks.as_deref().map(|path| read_public(path, check_key_set)).transpose()?,
-        ca_pem: args.ca.as_deref().map(|path| read_public(path, check_certificates)).transpose()?,
+        jwks: args.jwks.as_deref().map(|path| read_public(path, check_keys)).transpose()?,
+        ca_pem: args.ca.as_deref().map(|path| read_public(path, check_authorities)).transpose()?,
     };
     let connection = Connection::open(global).await?;
     let old = connection.policy().await?.issuers.into_iter().find(|old| old.name == args.name);
@@ -177,7 +171,7 @@ fn claim_list(claims: &[String]) -> String {
 
 fn view(issuer: Issuer) -> IssuerView {
     IssuerView {
-        keys: serde_json::from_str::<KeySet>(&issuer.jwks).map_or(0, |set| set.keys.len()),
+        keys: count_keys(&issuer.jwks),
         audience_claim: audience_claim(&issuer),
         name: issuer.name,
         url: issuer.url,
@@ -188,31 +182,10 @@ fn view(issuer: Issuer) -> IssuerView {
     }
 }
 
-fn read_public(
-    path: &Path,
-    check: fn(&str) -> Result<(), &'static str>,
-) -> Result<String, Failure> {
+fn read_public(path: &Path, check: fn(&str) -> Result<(), String>) -> Result<String, Failure> {
     let text = String::from_utf8_lossy(&read_file(path)?).into_owned();
-    check(&text).map_err(|problem| Failure::usage(format!("{} {problem}", path.display())))?;
+    check(&text).map_err(|problem| Failure::usage(format!("{}: {problem}", path.display())))?;
     Ok(text)
-}
-
-fn check_key_set(text: &str) -> Result<(), &'static str> {
-    let set: KeySet = serde_json::from_str(text)
-        .map_err(|_| r#"is not a JWK set: expected JSON of the form {"keys":[…]}"#)?;
-    // "d" is the private part of RSA and elliptic curve keys, and "k" a shared secret.
-    match set.keys.iter().any(|key| key.contains_key("d") || key.contains_key("k")) {
-        true => Err("contains a secret key: pass only the public keys"),
-        false => Ok(()),
-    }
-}
-
-fn check_certificates(text: &str) -> Result<(), &'static str> {
-    match (text.contains("PRIVATE KEY"), text.contains("-----BEGIN CERTIFICATE-----")) {
-        (true, _) => Err("contains a private key: pass only the certificates"),
-        (false, false) => Err("contains no PEM certificate"),
-        (false, true) => Ok(()),
-    }
 }
 
 #[cfg(test)]
@@ -253,14 +226,22 @@ mod tests {
     }
 
     #[test]
-    fn secrets_do_not_enter_the_policy() {
-        assert_eq!(check_key_set(r#"{"keys":[{"kty":"RSA","n":"a","e":"b"}]}"#), Ok(()));
-        for wrong in [r#"{"keys":[{"d":"a"}]}"#, r#"{"keys":[{"k":"a"}]}"#, "{}", ""] {
-            assert!(check_key_set(wrong).is_err(), "{wrong}");
+    fn files_get_the_checks_of_the_cluster() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let passes = |text: &str, check: fn(&str) -> Result<(), String>| {
+            std::fs::write(file.path(), text).unwrap();
+            read_public(file.path(), check).is_ok()
+        };
+        let key =
+            r#"{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}"#;
+        let set = |more: &str| format!(r#"{{"keys":[{key}{more}]}}"#);
+        for text in [set(""), key.to_owned(), format!("\u{feff}{}", set(""))] {
+            assert!(passes(&text, check_keys) && count_keys(&text) == 1, "{text}");
         }
-        let certificate = "-----BEGIN CERTIFICATE-----\n";
-        assert_eq!(check_certificates(certificate), Ok(()));
-        assert!(check_certificates(&format!("{certificate}BEGIN EC PRIVATE KEY")).is_err());
-        assert!(check_certificates("").is_err());
+        for wrong in [&set(r#",{"d":"a"}"#), &set(r#",{"k":"a"}"#), "{}", ""] {
+            assert!(!passes(wrong, check_keys), "{wrong}");
+        }
+        assert!(!passes("BEGIN EC PRIVATE KEY", check_authorities));
+        assert!(!passes("", check_authorities));
     }
 }

@@ -108,7 +108,8 @@ fn check_claim(claim: &str, which: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn check_keys(jwks: &str) -> Result<(), String> {
+/// Checks a JWK set or a single JWK that is to enter the policy.
+pub fn check_keys(jwks: &str) -> Result<(), String> {
     if jwks.len() > JWKS_BYTES_MAX {
         return Err(format!(
             "{} bytes, at most {JWKS_BYTES_MAX} are allowed; remove retired keys and \"x5c\"",
@@ -125,6 +126,16 @@ fn check_keys(jwks: &str) -> Result<(), String> {
         Some((position, cause)) => Err(format!("key {position} {cause}")),
         None => set.canonical().map(drop),
     }
+}
+
+/// Returns the number of keys in an issuer's `jwks` that can verify a token.
+pub fn count_keys(jwks: &str) -> usize {
+    KeySet::parse(jwks.as_bytes()).map_or(0, |set| set.usable.len())
+}
+
+/// Checks the certificates that are to become an issuer's `ca_pem`.
+pub fn check_authorities(pem: &str) -> Result<(), String> {
+    authorities(pem).map(drop)
 }
 
 /// Parses an issuer's `ca_pem`.
