@@ -1,6 +1,6 @@
 //! Runs all workloads concurrently against real processes, injects faults through Linux, and checks
-//! the histories. `run` runs a campaign, `replay` rechecks its histories, and `table` writes the
-//! failover page.
+//! the histories. `run` runs a campaign, `replay` rechecks its histories, and `table` prints its
+//! table of failovers.
 //!
 //! `run` needs root, and installs Debian's `iproute2` and `iptables`. Each node has its own network
 //! namespace on one bridge, and a small loop-mounted ext4 file system. Only with the fault `clock`

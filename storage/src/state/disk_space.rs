@@ -1,8 +1,13 @@
 //! Manages RocksDB's disk space: admits flushes and compactions, and classifies out-of-space
 //! errors.
 //!
+//! Each kind of work leaves a *margin* of the disk free: a compaction the largest, a rewrite less
+//! on a nearly full disk, and a flush the smallest. The node's *reserve* is another thing: a
+//! setting, which only [`SpaceManager::check_reserve`] heeds here.
+//!
 //! **Compactions wait.** RocksDB's limit for all stores is their current size plus the free space
-//! minus [`reserve`]. It postpones a compaction that does not fit and retries every second.
+//! minus [`compaction_margin`]. It postpones a compaction that does not fit and retries every
+//! second.
 //! **Flushes are refused before they start** ([`SpaceManager::begin_flush`]), and their owner retries.
 //! Neither loses data, which is still in the log. If space runs out midway, RocksDB reports a
 //! background error. For a compaction the error is cleared and the compaction retried, since its
@@ -29,11 +34,11 @@ use crate::state::rocks_view::is_disk_full;
 
 /// Space that compactions leave free on top of running flushes, at most a quarter of the disk.
 /// Each compaction writes one more file before it sees the limit, and the log needs space too.
-const RESERVE_BYTES_MAX: u64 = 128 << 20;
+const COMPACTION_MARGIN_BYTES_MAX: u64 = 128 << 20;
 /// Space that a flush leaves free.
-const FLUSH_HEADROOM_BYTES: u64 = 4 << 20;
+const FLUSH_MARGIN_BYTES: u64 = 4 << 20;
 /// Least margin of rewrites, so that small flushes stay possible although rewrites free nothing.
-const REWRITE_MARGIN_BYTES_MIN: u64 = 2 * FLUSH_HEADROOM_BYTES;
+const REWRITE_MARGIN_BYTES_MIN: u64 = 2 * FLUSH_MARGIN_BYTES;
 /// Output files of a rewrite that fit into its margin. It exceeds the limit by one at most.
 const FILES_PER_MARGIN: u64 = 4;
 
@@ -52,7 +57,7 @@ pub(crate) struct SpaceManager {
 /// The effect of a rewrite on RocksDB's limit.
 #[derive(Copy, Clone)]
 struct Rewrite {
-    /// Space that it leaves free, in place of [`reserve`].
+    /// Space that it leaves free, in place of [`compaction_margin`].
     margin: u64,
     /// Its input bytes until RocksDB has admitted it, and then 0.
     unadmitted_bytes: u64,
@@ -157,7 +162,7 @@ impl SpaceManager {
         let Ok(space) = self.fs.space(dir) else { return };
         let rewrite = self.rewrite.lock();
         let Rewrite { margin, unadmitted_bytes } =
-            rewrite.unwrap_or(Rewrite { margin: reserve(&space), unadmitted_bytes: 0 });
+            rewrite.unwrap_or(Rewrite { margin: compaction_margin(&space), unadmitted_bytes: 0 });
         let usable = space.free_bytes.saturating_sub(margin + flushing).max(unadmitted_bytes);
         // 0 would be no limit.
         self.files.set_max_allowed_space_usage((self.files.get_total_size() + usable).max(1));
@@ -213,7 +218,7 @@ impl SpaceManager {
     /// Fails if the disk has no space for `bytes`.
     pub(crate) fn check(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
-            Ok(space) if space.free_bytes < bytes + FLUSH_HEADROOM_BYTES => {
+            Ok(space) if space.free_bytes < bytes + FLUSH_MARGIN_BYTES => {
                 Err(Error::Full { path: dir.to_path_buf() })
             }
             // If free space is unknown, let the flush find out.
@@ -234,7 +239,7 @@ impl SpaceManager {
     /// Fails if RocksDB would postpone a compaction of `bytes`.
     pub(crate) fn check_compaction(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
-            Ok(space) if space.free_bytes < bytes + reserve(&space) => {
+            Ok(space) if space.free_bytes < bytes + compaction_margin(&space) => {
                 Err(Error::Full { path: dir.to_path_buf() })
             }
             _ => Ok(()),
@@ -242,14 +247,14 @@ impl SpaceManager {
     }
 }
 
-fn reserve(space: &Space) -> u64 {
-    RESERVE_BYTES_MAX.min(space.total_bytes / 4)
+fn compaction_margin(space: &Space) -> u64 {
+    COMPACTION_MARGIN_BYTES_MAX.min(space.total_bytes / 4)
 }
 
-/// Returns the space that rewrites leave free: [`reserve`], or half of the free space if that is
-/// less.
+/// Returns the space that rewrites leave free: [`compaction_margin`], or half of the free space if
+/// that is less.
 fn rewrite_margin(space: &Space) -> u64 {
-    reserve(space).min((space.free_bytes / 2).max(REWRITE_MARGIN_BYTES_MIN))
+    compaction_margin(space).min((space.free_bytes / 2).max(REWRITE_MARGIN_BYTES_MIN))
 }
 
 /// Returns whether RocksDB's message says that a new file has exceeded the limit.
@@ -514,7 +519,7 @@ mod tests {
         put_mib(&*engine, 3, 2);
         engine.flush().expect("enough space");
         // Enough for a flush, too little for a compaction with the bottom level.
-        disk.set_capacity(FLUSH_HEADROOM_BYTES + (2 << 20));
+        disk.set_capacity(FLUSH_MARGIN_BYTES + (2 << 20));
         engine.health().expect("waiting is not a failure");
         let (ended, end) = mpsc::channel();
         std::thread::spawn(move || {
@@ -634,7 +639,7 @@ mod tests {
     #[test]
     fn stores_cannot_reserve_the_same_space() {
         let disk = FaultyFs::new(0);
-        disk.set_capacity(FLUSH_HEADROOM_BYTES + 100);
+        disk.set_capacity(FLUSH_MARGIN_BYTES + 100);
         let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
         let first = manager.begin_flush(one, 1, 60).expect("nothing is reserved");
@@ -648,7 +653,7 @@ mod tests {
     #[test]
     fn reservation_lasts_until_its_own_flush_ends() {
         let disk = FaultyFs::new(0);
-        disk.set_capacity(FLUSH_HEADROOM_BYTES + 100);
+        disk.set_capacity(FLUSH_MARGIN_BYTES + 100);
         let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
         let has_space = || manager.begin_flush(two, 1, 60).is_ok();

@@ -1,5 +1,7 @@
-//! Tells the nodes which changes continuous backups still need. The leaders of the shards ask in
-//! their rounds of retention, and replicate the answer as holds.
+//! Tells the nodes which changes continuous backups still need.
+//!
+//! A backup's *cursor* is the version up to which its deltas have all changes. The leaders of the
+//! shards ask for the lowest cursor at intervals, and keep the changes above it by a hold.
 
 use std::time::Duration;
 
@@ -38,11 +40,12 @@ impl BackupControl {
         self.started_feed()?.renew_holds().await
     }
 
-    /// Waits until the reachable nodes have updated their holds. One that fails does so in its next
-    /// round, and a change that is dropped before then shows as a gap.
+    /// Waits until the reachable nodes have updated their holds. One that fails does so when it
+    /// next asks, and a change that is dropped before then shows as a gap.
     pub(super) async fn renew_holds_on_nodes(&self) -> Result<(), Fault> {
         let recorded = self.records.load().await?.map;
-        // The poll starts missing change logs, and makes each leader keep asking for the cursor.
+        // Asking for changes starts missing change logs, and makes each leader ask for the cursor
+        // from then on.
         let selected = recorded.keyspaces.iter().filter(|it| holds_user_data(it));
         let logged: Vec<u32> = selected.filter(|it| !it.change_log_off).map(|it| it.id).collect();
         self.started_feed()?.changed(logged, 0).await?;

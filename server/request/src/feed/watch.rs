@@ -1,12 +1,13 @@
 //! Opens watches and produces their responses.
 //!
-//! 1. `notifier` polls the leaders for changed keys. Its progress on each arc is the *frontier*.
-//! 2. `registry` finds the watches of each key (`intervals`) and marks them as behind (`cursors`).
-//!    All others are complete up to the frontier, at no cost.
-//! 3. While its reader asks for a response, a watch that is behind requests pages. Unless the poll
-//!    has brought them (`attached`), `reads` fetches each once for all watches that need it.
-//!    `pages` keeps them for a few seconds.
-//! 4. `outlet` adds the resolved version, and the answer to a check (`checks`).
+//! 1. The `notifier` asks the leaders which keys have changed. Its progress on each arc is the
+//!    *frontier*.
+//! 2. The `registry` marks the watches of those keys as behind. All others are complete up to the
+//!    frontier, at no cost.
+//! 3. While its reader asks for a response, a watch that is behind gets the changes from `reads`,
+//!    which fetches each page once for all watches that need it.
+//!
+//! A reader can also send a *check*: it asks for a response that proves how recent the watch is.
 //!
 //! A watch holds cursors and no changes. So a reader that stops costs no memory and no reads: the
 //! change log keeps what it lacks.
@@ -215,7 +216,8 @@ impl Watch {
         }
     }
 
-    /// Asks for a response with `number` in `checked`. Ignores 0, and a number that does not rise.
+    /// Takes a reader's check, which a later response answers with `number` in `checked`. Ignores
+    /// 0, and a number that does not rise.
     pub fn check(&mut self, number: u64) {
         // The time to answer runs once the round and a read can have crossed the distance.
         let travel = self.watches.peers.router().timing().round_trip * 4;
