@@ -342,6 +342,7 @@ impl Model {
         v1::Balancing {
             state: v1::BalancerState::Off.into(),
             reasons: Vec::new(),
+            causes: Vec::new(),
             automatic: false,
             moves_at_a_time: self.admin.moves_at_a_time,
             down_after_ms: self.admin.down_after_ms,

@@ -389,6 +389,11 @@ impl Config {
         }
     }
 
+    /// Returns the key that the error about the unknown key `name` suggests.
+    pub fn nearest_key(name: &str) -> Option<&'static str> {
+        suggest::nearest_key(name, key::KEYS.iter().map(|key| key.name))
+    }
+
     /// Returns the source of a key's value; `None` for an unknown key.
     pub fn origin(&self, key: &str) -> Option<&Origin> {
         self.settings.get(key).map(|setting| &setting.origin)

@@ -1,8 +1,10 @@
 //! Finds a stalled balancer, operations that make no progress, and nodes that run on after their
 //! decommission.
 
+use coracle_proto::causes;
 use coracle_proto::v1::{
     BalancerState, ClusterOperation, OperationKind, OperationMove, OperationState, Severity,
+    StallCause,
 };
 
 use super::finding::{CLUSTER, Draft, Findings};
@@ -55,11 +57,9 @@ fn is_open(state: OperationState) -> bool {
     matches!(state, OperationState::Pending | OperationState::Running)
 }
 
-/// Returns whether an operation's message names an obstacle. The planner begins it with "waiting
-/// for" if the wait ends by itself, or has a cause that another rule reports.
+/// Returns whether an operation's message names an obstacle, rather than an ordinary wait.
 fn has_obstacle(operation: &ClusterOperation) -> bool {
-    let is_wait = operation.message.starts_with("waiting for ") && !is_reshape(operation);
-    !operation.message.is_empty() && !is_wait
+    causes::of_operation(operation).is_some_and(|cause| cause != StallCause::Wait)
 }
 
 fn stalled(view: &View<'_>) -> Option<Draft> {
@@ -75,13 +75,14 @@ fn stalled(view: &View<'_>) -> Option<Draft> {
     let blocked = operations.iter().filter(is_blocked).find(|it| !is_reshape(it));
     let advice = "remove the cause, usually by adding a node or disk space. See coracle rebalance \
                   status";
+    let causes = causes::of_balancing(balancing);
     Some(match blocked {
         Some(operation) if operation.kind() == OperationKind::Decommission => {
             keep_node(draft, operation.node)
         }
         Some(_) => draft.advice(advice),
-        None if balancing.reasons.iter().any(|why| why.contains("disk")) => draft.advice(advice),
-        None if balancing.reasons.iter().any(|why| why.contains("one entity")) => draft
+        None if causes.contains(&StallCause::DiskSpace) => draft.advice(advice),
+        None if causes.contains(&StallCause::OneEntity) => draft
             .advice(
                 "an entity never spans shards, so more nodes do not help: spread its keys over \
                  several. If it is a queue, coracle queue ls shows its backlog",

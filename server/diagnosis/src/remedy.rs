@@ -2,8 +2,8 @@
 //!
 //! A finding gets a command only if that ends the problem and loses no data.
 
-use coracle_proto::layout;
-use coracle_proto::v1::NodeState;
+use coracle_proto::v1::{NodeProblem, NodeState, ProblemCause};
+use coracle_proto::{causes, layout};
 
 use super::finding::{CLUSTER, Draft};
 use super::problem::Problem;
@@ -21,6 +21,26 @@ pub const COMMAND_EXAMPLES: &[&str] = &[
     "coracle rebalance resume 7",
     "coracle backup verify s3://bucket/prod/main",
 ];
+
+/// Builds the finding of a problem that a node reports, whose cause may need a remedy of its own.
+pub(super) fn for_report(
+    view: &View<'_>,
+    problem: Problem,
+    node: u64,
+    reported: &NodeProblem,
+) -> Draft {
+    let advice = match causes::of_problem(reported) {
+        ProblemCause::SharedCa => format!(
+            "give the nodes a CA that signs no clients, and trust only that in tls.credentials \
+             of n{node}"
+        ),
+        ProblemCause::PlainBackups => {
+            format!("restart n{node} with the same backup.keys as all other nodes")
+        }
+        _ => return for_node(view, problem, node, &reported.detail),
+    };
+    Draft::new(problem, node, &reported.detail).advice(advice)
+}
 
 /// Builds the finding of a node's problem, with its remedy.
 #[expect(clippy::too_many_lines, reason = "a table")]
@@ -94,14 +114,7 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::CredentialsRejected => {
             format!("copy the right node.pem to n{node} before it restarts")
         }
-        Problem::Insecure if evidence.contains("tls.client_ca") => format!(
-            "give the nodes a CA that signs no clients, and trust only that in tls.credentials \
-             of n{node}"
-        ),
         Problem::Insecure => format!("restart n{node} without --insecure"),
-        Problem::NotEncrypted if evidence.contains("backups") => {
-            format!("restart n{node} with the same backup.keys as all other nodes")
-        }
         Problem::NotEncrypted => {
             format!("add a new node with storage.keys, then decommission n{node} and wipe its disk")
         }

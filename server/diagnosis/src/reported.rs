@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use coracle_proto::v1::{NodeProblem, Severity};
+use coracle_proto::causes;
+use coracle_proto::v1::{NodeProblem, ProblemCause, Severity};
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
@@ -21,7 +22,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         // A warning about distance is mere information, which the rules on measurements add.
         let warnings = status.warnings.iter().filter(|it| it.name != Problem::NetworkSlow.name());
         for reported in status.problems.iter().chain(warnings) {
-            let NodeProblem { name, detail, next, shards } = reported;
+            let NodeProblem { name, detail, next, shards, .. } = reported;
             match Problem::from_name(name) {
                 // Other rules weigh these against the other nodes' reports.
                 Some(Problem::Isolated | Problem::WritesRefused) => {}
@@ -50,7 +51,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                 }
                 Some(problem) if findings.has(problem, node) => {}
                 Some(problem) => {
-                    findings.add(remedy::for_node(view, problem, node, detail).shards(shards));
+                    findings.add(remedy::for_report(view, problem, node, reported).shards(shards));
                 }
                 None => {
                     findings.add(Draft::unknown(name, node, detail).advice(next).shards(shards))
@@ -70,6 +71,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
 fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft {
     let NodeProblem { detail, next, .. } = reported;
     let draft = Draft::new(problem, CLUSTER, detail);
+    let is_outdated = causes::of_problem(reported) == ProblemCause::StandbyOutdated;
     match problem {
         Problem::IssuerUnreachable => draft.advice("make the issuer reachable from every node"),
         Problem::BackupLate => {
@@ -92,7 +94,7 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::BackupGap => {
             draft.advice("wait for the next base, whose progress coracle backup status shows")
         }
-        Problem::StandbyBehind if detail.starts_with("the standby is outdated") => draft.advice(
+        Problem::StandbyBehind if is_outdated => draft.advice(
             "it gets no more writes, whatever its follower does; see coracle standby status",
         ),
         Problem::StandbyBehind => draft.advice(

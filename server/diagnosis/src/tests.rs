@@ -104,7 +104,7 @@ fn set_state(snapshot: &mut Snapshot, node: u64, state: NodeState) {
 
 fn node_problem(name: &str, detail: &str) -> v1::NodeProblem {
     let (name, detail) = (name.to_owned(), detail.to_owned());
-    v1::NodeProblem { name, detail, next: "the node's remedy".to_owned(), shards: Vec::new() }
+    v1::NodeProblem { name, detail, next: "the node's remedy".to_owned(), ..Default::default() }
 }
 
 /// Lets a node report a problem, and returns it.

@@ -2,6 +2,7 @@
 //! here is a pure function of the records and the observed state: it must not know Raft or I/O.
 
 pub mod placement;
+pub mod obstacle;
 pub mod replica_status;
 pub mod operations_record;
 pub mod record_set;

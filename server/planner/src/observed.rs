@@ -20,6 +20,7 @@ use super::operations_record::Operations;
 use super::replica_status::{is_damaged_voter, is_lost_role};
 use crate::decide::scale::ScaleState;
 use crate::decide::shard_count;
+use crate::obstacle::Obstacle;
 use crate::placement::model::{Disk, NodeRole};
 use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
@@ -112,7 +113,7 @@ pub struct ObservedState {
     /// Shards to check again because their leader or membership may have changed.
     pub to_recheck: BTreeSet<u64>,
     /// Reason why each large or hot shard is not split automatically.
-    pub split_refusals: BTreeMap<u64, String>,
+    pub split_refusals: BTreeMap<u64, Obstacle>,
     /// Replicas reported as damaged, absent, stopped or unable to catch up, and since when.
     pub damaged: BTreeMap<u64, Instant>,
     /// Damaged replicas that still vote.

@@ -5,7 +5,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use coracle_proto::v1::NodeProblem;
+use coracle_proto::v1::{NodeProblem, ProblemCause};
 use coracle_server_base::config::{Config, check_outside, read_storage_key, real_path};
 use coracle_server_diagnosis::Problem;
 use coracle_storage::encryption::{Encryption, Entropy, StorageKey};
@@ -74,7 +74,11 @@ impl NodeContext {
 
 fn warning(problem: Problem, detail: &str) -> NodeProblem {
     let (name, next) = (problem.to_string(), format!("coracle doctor --explain {problem}"));
-    NodeProblem { name, detail: detail.to_owned(), next, shards: Vec::new() }
+    NodeProblem { name, detail: detail.to_owned(), next, ..Default::default() }
+}
+
+fn not_encrypted(cause: ProblemCause, detail: &str) -> NodeProblem {
+    NodeProblem { cause: cause.into(), ..warning(Problem::NotEncrypted, detail) }
 }
 
 /// Returns the file system that holds a path, or would hold it.
@@ -84,18 +88,19 @@ fn device(path: &Path) -> Option<u64> {
 
 fn warnings(config: &Config, is_encrypted: bool) -> Vec<NodeProblem> {
     let mut found = Vec::new();
-    let mut warn = |problem: Problem, detail: &str| found.push(warning(problem, detail));
     let (keys, backup) = (&config.storage.keys, &config.backup);
     if !is_encrypted && !keys.is_empty() {
-        warn(Problem::NotEncrypted, "its data directory is older than its key, and not encrypted");
+        let detail = "its data directory is older than its key, and not encrypted";
+        found.push(not_encrypted(ProblemCause::PlainData, detail));
     }
     if is_encrypted && !backup.allow.is_empty() && backup.keys.is_empty() {
-        warn(Problem::NotEncrypted, "its data directory is encrypted, but its backups are not");
+        let detail = "its data directory is encrypted, but its backups are not";
+        found.push(not_encrypted(ProblemCause::PlainBackups, detail));
     }
     let is_beside = |key: &Path| key.exists() && device(key) == device(&config.node.data_dir);
     if let Some(key) = keys.iter().find(|key| is_beside(key)) {
         let detail = format!("{} is on the file system of its data directory", key.display());
-        warn(Problem::KeyBesideData, &detail);
+        found.push(warning(Problem::KeyBesideData, &detail));
     }
     found
 }

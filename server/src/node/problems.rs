@@ -75,7 +75,7 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         name: name.to_owned(),
         detail,
         next,
-        shards: Vec::new(),
+        ..Default::default()
     };
     let mut found = Vec::new();
     if let Some(detail) = state.copy_reason.clone() {
@@ -146,12 +146,13 @@ fn replica_stalled(state: &Diagnostics) -> Option<NodeProblem> {
         ),
         next: format!("check the disk that holds the shards of n{}, and its log", state.node),
         shards: stalled.iter().map(|apply| apply.shard.0).collect(),
+        ..Default::default()
     })
 }
 
 fn feed_warning(problem: Problem, detail: String) -> NodeProblem {
     let next = format!("coracle doctor --explain {problem}");
-    NodeProblem { name: problem.name().to_owned(), detail, next, shards: Vec::new() }
+    NodeProblem { name: problem.name().to_owned(), detail, next, ..Default::default() }
 }
 
 fn span_of(duration: Duration) -> String {
@@ -213,7 +214,7 @@ pub(super) fn rounds_warning(failing: &[FailingRound]) -> Option<NodeProblem> {
         name: Problem::RoundFailing.name().to_owned(),
         detail: failing.iter().map(describe).collect::<Vec<_>>().join("; "),
         next: format!("coracle doctor --explain {}", Problem::RoundFailing),
-        shards: Vec::new(),
+        ..Default::default()
     })
 }
 
@@ -229,6 +230,7 @@ pub(super) fn space_warning(waits: &[SpaceWait]) -> Option<NodeProblem> {
         detail,
         next: format!("coracle doctor --explain {}", Problem::WaitingForSpace),
         shards: waits.iter().map(|wait| wait.shard.0).collect(),
+        ..Default::default()
     })
 }
 
@@ -283,7 +285,7 @@ impl NodeContext {
             next:
                 "check the network between these nodes, or set --round-trip if they are far apart"
                     .to_owned(),
-            shards: Vec::new(),
+            ..Default::default()
         })
     }
 

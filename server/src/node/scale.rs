@@ -46,7 +46,7 @@ pub(super) fn warnings(controller: &Controller) -> Vec<v1::NodeProblem> {
         name: Problem::ScaleStalled.name().to_owned(),
         detail: if region.is_empty() { limit } else { format!("in {region}, {limit}") },
         next: "coracle scale status".to_owned(),
-        shards: Vec::new(),
+        ..Default::default()
     };
     stalled.map(warning).collect()
 }

@@ -230,7 +230,7 @@ impl Vitals {
             name: "audit_lost".to_owned(),
             detail: format!("lost {lost} audit events in the last {minutes} minutes"),
             next: "check the node's log and the destination in observability.audit".to_owned(),
-            shards: Vec::new(),
+            ..Default::default()
         })
     }
 

@@ -30,7 +30,7 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
             Err(mut problem) => {
                 let suggestion = closest_setting(&key, ServerConfig::keys());
                 if let Some(suggestion) =
-                    suggestion.filter(|_| !problem.fix.starts_with("did you mean"))
+                    suggestion.filter(|_| ServerConfig::nearest_key(&key).is_none())
                 {
                     problem.fix = format!("did you mean {suggestion}?");
                 }

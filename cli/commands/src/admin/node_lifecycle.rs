@@ -404,10 +404,10 @@ async fn mark_gone(
     })
 }
 
-/// Explains the controller's refusal of a node that did not answer this command. The controller
-/// counts a node as reachable for some seconds after its last contact.
+/// Explains the controller's refusal to mark a node as gone. Its only conflict is a reachable node,
+/// and it counts a node as reachable for some seconds after its last contact.
 fn with_reachable_hint(failure: Failure, node: NodeId) -> Failure {
-    if failure.exit != Exit::Precondition || !failure.what.contains("is reachable") {
+    if failure.exit != Exit::Precondition {
         return failure;
     }
     failure.next(format!(
@@ -443,11 +443,11 @@ mod tests {
 
     #[test]
     fn refusal_of_a_node_that_just_stopped_suggests_a_retry() {
-        let hint = |what: &str| {
-            let failure = Failure::new(Exit::Precondition, what);
+        let hint = |exit| {
+            let failure = Failure::new(exit, "in any words");
             with_reachable_hint(failure, NodeId(3)).next.unwrap_or_default()
         };
-        assert!(hint("n3 is reachable: decommission it instead").contains("in a few seconds"));
-        assert_eq!(hint("another conflict"), "");
+        assert!(hint(Exit::Precondition).contains("in a few seconds"));
+        assert_eq!(hint(Exit::Unreachable), "");
     }
 }

@@ -3,8 +3,7 @@
 
 use coracle_backup::{BucketUrl, Keys};
 use coracle_client::admin::{Backup, BackupSettings, Job};
-use coracle_proto::v1;
-use coracle_server_diagnosis::Problem;
+use coracle_proto::{causes, v1};
 use serde::Serialize;
 
 use crate::admin::cluster_state::ClusterState;
@@ -144,8 +143,7 @@ fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String
 
 /// Returns whether a node reports that its data directory is encrypted, and its backups are not.
 fn writes_plain_backups(node: &v1::NodeStatusResponse) -> bool {
-    let name = Problem::NotEncrypted.to_string();
-    node.warnings.iter().any(|it| it.name == name && it.detail.contains("backups"))
+    node.warnings.iter().any(|it| causes::of_problem(it) == v1::ProblemCause::PlainBackups)
 }
 
 fn done_text(backup: &Backup, base: &Job) -> String {

@@ -16,7 +16,8 @@ use crate::failure::{Exit, Failure};
 use crate::output::timestamp;
 use crate::quote::printable;
 
-/// The beginning of a follower's message while damage or a gap stops it.
+/// The mark before a follower's message while damage or a gap stops it. It is part of the format of
+/// `StandbyRecord.message`, which all releases write and read.
 pub(super) const STOPPED: &str = "stopped: ";
 
 /// How far a base may be beyond the last delta before it is imported. A base that is only a little

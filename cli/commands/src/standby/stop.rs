@@ -20,7 +20,8 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a call is repeated. It is short, because writes may be waiting for a promotion.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// A part of the error with which a node refuses a step of a later release.
+/// The words with which release 0.3.0 refuses a step that only checks. It sends no cause, and all
+/// later releases know these steps.
 const UNKNOWN_STEP: &str = "the step is missing or unknown to this version";
 
 /// Why a follower cannot go on.

@@ -71,7 +71,7 @@ impl AccessControl {
             name: "issuer_unreachable".to_owned(),
             detail: format!("keeps the previous keys of issuer {issuer}: {why}"),
             next: "make the issuer reachable from every node".to_owned(),
-            shards: Vec::new(),
+            ..Default::default()
         };
         let (policy, observed) = (self.access.policy(), self.observed.lock());
         let issuers = observed.refresher.failures().into_iter().map(warning);
@@ -145,7 +145,7 @@ impl ObservedAccess {
                     keyspace.name, limit.name
                 ),
                 next: "coracle doctor --explain quota_exceeded".to_owned(),
-                shards: Vec::new(),
+                ..Default::default()
             })
         };
         limits.iter().filter_map(warning).collect()

@@ -34,7 +34,9 @@ impl Controller {
         let at = match request.at {
             Some(at) => at,
             None => points
-                .and_then(|points| auto_split::split_point(shard, &points, by))
+                .and_then(|points| {
+                    auto_split::split_point(shard, &points, by).map_err(|why| why.text)
+                })
                 .map_err(conflict)?,
         };
         if !reshape::is_inside(shard, at) {

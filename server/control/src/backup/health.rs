@@ -125,7 +125,7 @@ fn unverified(entry: &Entry, unreadable: Option<&String>, now_ms: u64) -> Option
 }
 
 fn problem(name: &str, detail: String, next: String) -> v1::NodeProblem {
-    v1::NodeProblem { name: name.to_owned(), detail, next, shards: Vec::new() }
+    v1::NodeProblem { name: name.to_owned(), detail, next, ..Default::default() }
 }
 
 /// Formats a duration of several minutes or more.

@@ -30,8 +30,6 @@ pub(super) const LOOK_WAIT: Duration = Duration::from_secs(3);
 /// Cursors that a writer remembers: over two minutes of a busy cluster. Beyond: a delta from
 /// before them counts as its own.
 const CURSORS_MAX: usize = 64;
-/// The start of [`message`].
-const RIVAL: &str = "another cluster with this id has written";
 
 /// The latest cursors of a chain, with none missing between them. Only the task that writes the
 /// deltas can know that, because it reads the cursor before each change of it.
@@ -64,9 +62,10 @@ impl Cursors {
 pub(super) fn message(entry: &Entry) -> String {
     let (name, url) = (&entry.settings.name, &entry.job.url);
     format!(
-        "{RIVAL} to {url}, so these nodes write nothing there: one of the two runs on copied or \
-         older disks. On the copy: coracle backup end {name}. If these nodes are the ones to go \
-         on, stop the others, end the backup here, and create it again"
+        "another cluster with this id has written to {url}, so these nodes write nothing there: \
+         one of the two runs on copied or older disks. On the copy: coracle backup end {name}. If \
+         these nodes are the ones to go on, stop the others, end the backup here, and create it \
+         again"
     )
 }
 
@@ -76,7 +75,7 @@ impl BackupControl {
     pub(super) async fn check_sole_writer(&self, entry: &Entry) -> Result<(), String> {
         // If both clusters have stopped, either may have the higher cursor.
         let delta_error = self.delta_errors.lock().get(&entry.settings.name).cloned();
-        if entry.chain.cursor != 0 && delta_error.is_some_and(|why| why.starts_with(RIVAL)) {
+        if entry.chain.cursor != 0 && delta_error == Some(jobs::shortened(message(entry))) {
             return Err(message(entry));
         }
         let Some(map) = self.map.current() else { return Ok(()) };

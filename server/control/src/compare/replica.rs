@@ -85,6 +85,7 @@ impl Controller {
             count => format!("{first}; {count} of its replicas are affected"),
         };
         let next = "coracle doctor --explain replicas_differ".to_owned();
-        Some(v1::NodeProblem { name: "replicas_differ".to_owned(), detail, next, shards })
+        let name = "replicas_differ".to_owned();
+        Some(v1::NodeProblem { name, detail, next, shards, ..Default::default() })
     }
 }

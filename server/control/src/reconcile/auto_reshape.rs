@@ -7,6 +7,7 @@ use coracle_server_planner::decide::auto_merge::{self, AutoMerge};
 use coracle_server_planner::decide::auto_split::{self, AutoSplit};
 use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
 use coracle_server_planner::decide::shard_count;
+use coracle_server_planner::obstacle::Obstacle;
 use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use tokio::time::Instant;
 
@@ -63,7 +64,9 @@ impl Controller {
                 });
                 match started.await {
                     Ok(_) => Ok(()),
-                    Err(RecordsError::Refused(why) | RecordsError::Invalid(why)) => Err(why),
+                    Err(RecordsError::Refused(why) | RecordsError::Invalid(why)) => {
+                        Err(Obstacle::other(why))
+                    }
                     // The shard is not at fault, so the next check tries again.
                     Err(why) => {
                         tracing::info!(shard = shard.id, %why, "automatic split not recorded");
@@ -78,7 +81,12 @@ impl Controller {
         match started {
             Ok(()) => tracing::info!(shard = shard.id, ?by, "automatic split started"),
             Err(why) => {
-                tracing::info!(shard = shard.id, ?by, why, "automatic split not started");
+                tracing::info!(
+                    shard = shard.id,
+                    ?by,
+                    why = why.text,
+                    "automatic split not started"
+                );
                 splits.refused(shard.id, why, now);
             }
         }

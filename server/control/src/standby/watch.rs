@@ -189,7 +189,7 @@ fn replaced(record: &StandbyRecord) -> Option<v1::NodeProblem> {
         name: "writes_refused".to_owned(),
         detail: "the cluster has retired, because a failover or a recovery took it for lost".into(),
         next: "coracle standby status".to_owned(),
-        shards: Vec::new(),
+        ..Default::default()
     })
 }
 
@@ -198,7 +198,8 @@ pub(super) fn behind(record: &StandbyRecord, now_ms: u64) -> Option<v1::NodeProb
     let (name, next) = ("standby_behind".to_owned(), "coracle standby status".to_owned());
     if !record.outdated.is_empty() {
         let detail = format!("the standby is outdated: {}", record.outdated);
-        return Some(v1::NodeProblem { name, detail, next, shards: Vec::new() });
+        let cause = v1::ProblemCause::StandbyOutdated.into();
+        return Some(v1::NodeProblem { name, detail, next, cause, shards: Vec::new() });
     }
     let age_ms = now_ms.saturating_sub(HybridTime(record.applied).ms());
     let mut detail = match (record.applied, age_ms / 60_000) {
@@ -212,5 +213,6 @@ pub(super) fn behind(record: &StandbyRecord, now_ms: u64) -> Option<v1::NodeProb
     } else if !record.message.is_empty() {
         detail = format!("{detail}: {}", record.message);
     }
-    Some(v1::NodeProblem { name, detail, next, shards: Vec::new() })
+    let cause = v1::ProblemCause::StandbyLagging.into();
+    Some(v1::NodeProblem { name, detail, next, cause, shards: Vec::new() })
 }

@@ -1,6 +1,6 @@
 //! Tests findings from the nodes' own reports, their versions and the controller's records.
 
-use coracle_proto::v1::{BalancerState, OperationKind, OperationState};
+use coracle_proto::v1::{BalancerState, OperationKind, OperationState, ProblemCause, StallCause};
 
 use super::*;
 
@@ -32,6 +32,27 @@ fn a_shared_client_ca_is_not_mended_by_a_flag() {
     let mut snapshot = cluster(3);
     status(&mut snapshot, 2).warnings.push(node_problem("insecure", "has x in tls.client_ca"));
     assert!(first(&snapshot).advice.contains("tls.credentials of n2"));
+}
+
+#[test]
+fn the_cause_chooses_the_advice_whatever_the_words() {
+    let misleading = "the standby is outdated, and has backups in tls.client_ca";
+    for (name, cause, detail, advice) in [
+        ("insecure", ProblemCause::SharedCa, "reworded", "tls.credentials"),
+        ("insecure", ProblemCause::PlainText, misleading, "--insecure"),
+        ("not_encrypted", ProblemCause::PlainBackups, "reworded", "backup.keys"),
+        ("not_encrypted", ProblemCause::PlainData, misleading, "storage.keys"),
+        ("standby_behind", ProblemCause::StandbyOutdated, "reworded", "no more writes"),
+        ("standby_behind", ProblemCause::StandbyLagging, misleading, "follow running"),
+        // Nodes of 0.5.0 send no cause.
+        ("not_encrypted", ProblemCause::Unspecified, "but its backups are not", "backup.keys"),
+        ("standby_behind", ProblemCause::Unspecified, "the standby is outdated", "no more writes"),
+    ] {
+        let mut snapshot = cluster(3);
+        let problem = report(&mut snapshot, 2, name);
+        (problem.cause, problem.detail) = (cause.into(), detail.to_owned());
+        assert!(first(&snapshot).advice.contains(advice), "{cause:?}: {:?}", first(&snapshot));
+    }
 }
 
 #[test]
@@ -162,6 +183,30 @@ fn a_large_entity_calls_for_no_further_node() {
     let mut snapshot = cluster(3);
     stall(&mut snapshot, "s4 holds too few keys to find its middle, or only one entity");
     assert!(first(&snapshot).advice.contains("more nodes do not help"));
+}
+
+#[test]
+fn the_cause_weighs_a_stall_whatever_the_words() {
+    for (cause, reason, severity, advice) in [
+        (StallCause::DiskSpace, "reworded", Severity::Warning, "adding a node"),
+        (StallCause::OneEntity, "reworded", Severity::Info, "more nodes do not help"),
+        (StallCause::Other, "no voters in region disko", Severity::Info, "adding a node"),
+    ] {
+        let mut snapshot = cluster(3);
+        stall(&mut snapshot, reason);
+        snapshot.balancing.as_mut().unwrap().push_causes(cause);
+        let finding = first(&snapshot);
+        assert!(finding.severity() == severity && finding.advice.contains(advice), "{finding:?}");
+    }
+    for (cause, message, expected) in [
+        (StallCause::Wait, "reworded", ""),
+        (StallCause::Other, "waiting for x", "operation_stuck"),
+    ] {
+        let mut snapshot = cluster(3);
+        let operation = begin(&mut snapshot, OperationKind::Move, HOUR_MS);
+        (operation.cause, operation.message) = (cause.into(), message.to_owned());
+        assert_eq!(found(&snapshot).concat(), expected);
+    }
 }
 
 #[test]

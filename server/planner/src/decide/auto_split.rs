@@ -10,10 +10,11 @@ use std::time::Duration;
 use coracle_proto::limits::SHARDS_MAX;
 use coracle_proto::{peer, v1};
 use tokio::time::Instant;
-use v1::SplitBy;
+use v1::{SplitBy, StallCause};
 
 use super::{reshape, shard_count};
 use crate::observed::ObservedState;
+use crate::obstacle::Obstacle;
 use crate::record_set::{RecordSet, is_voter};
 use crate::size;
 
@@ -66,7 +67,7 @@ pub struct AutoSplit {
     /// Time at which each hot shard became hot.
     hot_since: BTreeMap<u64, Instant>,
     /// Why each shard's last split did not start, and the time of its next try.
-    refused: BTreeMap<u64, (String, Instant)>,
+    refused: BTreeMap<u64, (Obstacle, Instant)>,
 }
 
 impl AutoSplit {
@@ -119,18 +120,18 @@ impl AutoSplit {
     }
 
     /// Notes that a shard could not be split.
-    pub fn refused(&mut self, shard: u64, why: String, now: Instant) {
+    pub fn refused(&mut self, shard: u64, why: Obstacle, now: Instant) {
         self.refused.insert(shard, (why, now + BACKOFF));
     }
 
     /// Notes that a shard's leader gave no sample.
     pub fn not_sampled(&mut self, shard: u64, why: &str, now: Instant) {
         let why = format!("s{shard} waits for a sample of its keys before it splits: {why}");
-        self.refused.insert(shard, (why, now + SAMPLE_BACKOFF));
+        self.refused.insert(shard, (Obstacle::other(why), now + SAMPLE_BACKOFF));
     }
 
     /// Returns why each split candidate was not split.
-    pub fn reasons(&self) -> BTreeMap<u64, String> {
+    pub fn reasons(&self) -> BTreeMap<u64, Obstacle> {
         self.refused.iter().map(|(shard, (why, _))| (*shard, why.clone())).collect()
     }
 }
@@ -213,32 +214,31 @@ fn may_split(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) -
 }
 
 /// Returns what keeps a shard from splitting automatically.
-fn obstacle(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) -> Option<String> {
+fn obstacle(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) -> Option<Obstacle> {
     if records.map.shards.len() > SHARDS_MAX {
-        return Some(format!("a cluster has at most {SHARDS_MAX} shards"));
+        return Some(Obstacle::other(format!("a cluster has at most {SHARDS_MAX} shards")));
     }
     shard.replicas.iter().find_map(|replica| {
         let node = replica.node;
         if !observed.is_available(node) {
             // A read replica stays on a lost node if no other can take it.
-            is_voter(replica).then(|| format!("n{node} does not answer"))
+            is_voter(replica).then(|| Obstacle::other(format!("n{node} does not answer")))
         } else if observed.damaged.contains_key(&replica.id) {
-            Some(format!("its replica on n{node} is damaged"))
+            Some(Obstacle::other(format!("its replica on n{node} is damaged")))
         } else {
             // The halves need space to rewrite the files that they share.
-            observed
-                .full
-                .contains(&node)
-                .then(|| format!("the disk of n{node} is under its reserve"))
+            let text = || format!("the disk of n{node} is under its reserve");
+            observed.full.contains(&node).then(|| Obstacle::new(StallCause::DiskSpace, text()))
         }
     })
 }
 
 /// Explains why a shard stays above the split size, if one does.
-pub(super) fn waiting_reason(records: &RecordSet, observed: &ObservedState) -> Option<String> {
+pub(super) fn waiting_reason(records: &RecordSet, observed: &ObservedState) -> Option<Obstacle> {
     let (limit, shards) = (size::split_bytes(records), records.map.shards.iter());
     shards.filter(|it| it.id != 0 && observed.size(it.id) >= limit).find_map(|shard| {
-        Some(format!("s{} waits to be split: {}", shard.id, obstacle(records, observed, shard)?))
+        let Obstacle { cause, text } = obstacle(records, observed, shard)?;
+        Some(Obstacle::new(cause, format!("s{} waits to be split: {text}", shard.id)))
     })
 }
 
@@ -337,25 +337,27 @@ pub fn split_point(
     shard: &v1::Shard,
     points: &peer::SplitPoints,
     by: SplitBy,
-) -> Result<u64, String> {
+) -> Result<u64, Obstacle> {
     let at = match by {
         SplitBy::Load => by_load(shard, &points.load)?,
         SplitBy::Size | SplitBy::Unspecified => points.by_size.ok_or_else(|| {
-            format!("s{} holds too few keys to find its middle, or only one entity", shard.id)
+            let id = shard.id;
+            let text = format!("s{id} holds too few keys to find its middle, or only one entity");
+            Obstacle::new(StallCause::OneEntity, text)
         })?,
     };
     match reshape::is_inside(shard, at) {
         true => Ok(at),
-        false => Err(format!("the arc of s{} has changed: try again", shard.id)),
+        false => Err(Obstacle::other(format!("the arc of s{} has changed: try again", shard.id))),
     }
 }
 
 /// Returns the bucket boundary that best halves the load.
-fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, String> {
+fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, Obstacle> {
     let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
     let total: u128 = buckets.iter().map(load).sum();
     if total == 0 {
-        return Err(format!("s{} has had no recent load", shard.id));
+        return Err(Obstacle::other(format!("s{} has had no recent load", shard.id)));
     }
     let mut before = 0;
     let mut best: Option<(u128, u64)> = None;
@@ -370,10 +372,13 @@ fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, Strin
     let peak_percent = buckets.iter().map(load).max().unwrap_or(0) * 100 / total;
     match best {
         Some((larger, at)) if larger * 100 <= total * PART_MAX_PERCENT => Ok(at),
-        _ => Err(format!(
-            "{peak_percent} % of the load of s{} is on one narrow part of its arc: a split cannot \
-             divide one key or entity",
-            shard.id
+        _ => Err(Obstacle::new(
+            StallCause::OneEntity,
+            format!(
+                "{peak_percent} % of the load of s{} is on one narrow part of its arc: a split \
+                 cannot divide one key or entity",
+                shard.id
+            ),
         )),
     }
 }

@@ -12,15 +12,16 @@ mod prune_nodes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_proto::{layout, v1};
+use coracle_proto::{causes, layout, v1};
 use tokio::time::Instant;
-use v1::{NodeState, OperationKind, OperationState};
+use v1::{NodeState, OperationKind, OperationState, StallCause};
 
 use super::auto_split;
-use super::operations::{OperationSpec, is_wait};
+use super::operations::OperationSpec;
 use super::planning::{make_plan, moves_of, settings, transfers_of, view};
 use super::voters::surplus_moves;
 use crate::observed::ObservedState;
+use crate::obstacle::Obstacle;
 use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
 use crate::record_set::RecordSet;
@@ -165,42 +166,43 @@ pub fn balancer_status(
 ) -> v1::Balancing {
     let operations = &records.operations;
     let mut reasons = Vec::new();
+    let wait = |text: String| Obstacle::new(StallCause::Wait, text);
     let active: Vec<_> = operations.active().collect();
     let state = if !active.is_empty() {
-        let messages = active.iter().map(|operation| &operation.message);
-        reasons.extend(messages.filter(|message| !message.is_empty()).cloned());
+        for operation in &active {
+            let cause = causes::of_operation(operation);
+            reasons.extend(cause.map(|cause| Obstacle::new(cause, &operation.message)));
+        }
         let paused = active.iter().any(|it| it.state() == OperationState::Paused);
         if paused {
-            reasons.push("an operation is paused".to_owned());
+            reasons.push(Obstacle::other("an operation is paused"));
         }
         let moving = active.iter().flat_map(|operation| &operation.moves);
         let moving = moving.into_iter().any(|step| step.state() == OperationState::Running);
-        let waits = active.iter().filter(|operation| is_wait(operation)).count();
-        match moving || reasons.len() == waits {
+        match moving || reasons.iter().all(|it| it.cause == StallCause::Wait) {
             true => v1::BalancerState::InProgress,
             false => v1::BalancerState::Stalled,
         }
     } else if operations.balancing_off {
         v1::BalancerState::Off
     } else if !observed.may_balance(records, now) {
-        reasons.extend(
-            observed.missing_nodes(records, now).map(|node| format!("n{node} is unreachable")),
-        );
+        let missing = observed.missing_nodes(records, now);
+        reasons.extend(missing.map(|node| wait(format!("n{node} is unreachable"))));
         let lost = observed.damaged.len();
         if lost > 0 {
             let fault = "are damaged or lack the disk space to catch up";
-            reasons.push(format!("{lost} replicas {fault}: they are replaced first"));
+            reasons.push(wait(format!("{lost} replicas {fault}: they are replaced first")));
         }
         v1::BalancerState::Starting
     } else if let Some(why) = auto_split::balance_delay(records, observed, now) {
-        reasons.push(why.to_owned());
+        reasons.push(wait(why.to_owned()));
         v1::BalancerState::Starting
     } else {
         let plan = make_plan(records, observed, Goal::Balance, now);
         reasons.extend(full_disks::reasons(records, observed));
         reasons.extend(observed.split_refusals.values().cloned());
         reasons.extend(auto_split::waiting_reason(records, observed));
-        reasons.extend(plan.stalls.iter().map(ToString::to_string));
+        reasons.extend(plan.stalls.iter().map(Obstacle::from));
         match reasons.is_empty() {
             true => v1::BalancerState::Ready,
             false => v1::BalancerState::Stalled,
@@ -208,7 +210,8 @@ pub fn balancer_status(
     };
     v1::Balancing {
         state: state.into(),
-        reasons,
+        causes: reasons.iter().map(|it| it.cause.into()).collect(),
+        reasons: reasons.into_iter().map(|it| it.text).collect(),
         automatic: !operations.balancing_off,
         moves_at_a_time: crate::size::moves_at_a_time(records),
         down_after_ms: operations.down_after_ms(),

@@ -15,6 +15,7 @@ use coracle_proto::{peer, v1};
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
+use crate::obstacle::{self, Obstacle};
 use crate::operations_record::{Operations, has_ended, is_active};
 use crate::placement::model::Disk;
 use crate::record_set::{RecordSet, is_voter};
@@ -257,7 +258,7 @@ pub(crate) fn extend(records: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]
     });
     operation.moves_all = operation.moves_done + (operation.moves.len() + new.len()) as u32;
     operation.moves.extend(new);
-    operation.message.clear();
+    obstacle::record(operation, None);
     true
 }
 
@@ -440,7 +441,8 @@ fn end_if_done(
         }
         OperationState::Done
     } else if !failed.is_empty() {
-        operation.message = format!("{} moves failed: {}", failed.len(), failed[0]);
+        let text = format!("{} moves failed: {}", failed.len(), failed[0]);
+        obstacle::record(operation, Some(Obstacle::other(text)));
         OperationState::Failed
     } else if !operation.transfers.is_empty() {
         return;

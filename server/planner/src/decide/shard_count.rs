@@ -212,6 +212,7 @@ mod tests {
 
     use super::*;
     use crate::decide::balancer;
+    use crate::obstacle::Obstacle;
     use crate::testing;
 
     fn cluster(requested: u64, nodes: u64) -> RecordSet {
@@ -353,9 +354,11 @@ mod tests {
         };
         assert!(!balances(|_, _| ()));
         assert!(balances(|records, _| records.operations.shards_requested = 15));
-        assert!(!balances(|_, observed| _ = observed.split_refusals.insert(1, "why".to_owned())));
+        assert!(!balances(
+            |_, observed| _ = observed.split_refusals.insert(1, Obstacle::other("why"))
+        ));
         assert!(balances(|_, observed| {
-            observed.split_refusals.extend((1..=16).map(|shard| (shard, "why".to_owned())));
+            observed.split_refusals.extend((1..=16).map(|shard| (shard, Obstacle::other("why"))));
         }));
         assert!(balances(|_, observed| _ = observed.full.insert(1)), "no shard has room to split");
         assert!(balances(|records, _| {

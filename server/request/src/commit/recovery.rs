@@ -254,6 +254,7 @@ impl Router {
             ),
             next: "coracle doctor --explain keys_locked".to_owned(),
             shards: shards.into_iter().collect(),
+            ..Default::default()
         })
     }
 }

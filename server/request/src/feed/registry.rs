@@ -168,8 +168,10 @@ impl Registry {
         if self.count() < WATCHES_MAX {
             return Ok(());
         }
+        // The Go client of release 0.5.0 knows this refusal by the words "watches already".
         let message = format!("this node serves {WATCHES_MAX} watches already: try another node");
-        Err(Fault::new(Reason::Overloaded, message).with_retry_after(FULL_RETRY))
+        let fault = Fault::new(Reason::Overloaded, message).with(metadata::LIMIT, "WATCHES_MAX");
+        Err(fault.with_retry_after(FULL_RETRY))
     }
 
     /// Adds a watch that starts after `start`. Also returns its first response.

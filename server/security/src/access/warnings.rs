@@ -2,7 +2,7 @@
 //! `coracle status`, and as metrics.
 
 use coracle_proto::credentials::CertificateInfo;
-use coracle_proto::v1::{self, AccessMode, NodeProblem};
+use coracle_proto::v1::{self, AccessMode, NodeProblem, ProblemCause};
 
 use super::state::Access;
 
@@ -44,7 +44,11 @@ impl Life {
 }
 
 fn warning(name: &str, detail: String, next: &str) -> NodeProblem {
-    NodeProblem { name: name.to_owned(), detail, next: next.to_owned(), shards: Vec::new() }
+    NodeProblem { name: name.to_owned(), detail, next: next.to_owned(), ..Default::default() }
+}
+
+fn insecure(cause: ProblemCause, detail: String, next: &str) -> NodeProblem {
+    NodeProblem { cause: cause.into(), ..warning("insecure", detail, next) }
 }
 
 impl Access {
@@ -61,7 +65,7 @@ impl Access {
                  the node name can pose as a node"
             );
             let next = "give the nodes a CA of their own, and trust only that in tls.credentials";
-            warnings.push(warning("insecure", detail, next));
+            warnings.push(insecure(ProblemCause::SharedCa, detail, next));
         }
         if let Some(why) = tls.and_then(|tls| tls.rejected) {
             let detail = format!("keeps its previous credentials: {why}");
@@ -69,7 +73,11 @@ impl Access {
         }
         if self.parts.protection.insecure && self.mode() == AccessMode::Enforced {
             let detail = "accepts plain text, so anyone can pose as a node".to_owned();
-            warnings.push(warning("insecure", detail, "restart it without --insecure"));
+            warnings.push(insecure(
+                ProblemCause::PlainText,
+                detail,
+                "restart it without --insecure",
+            ));
         }
         warnings
     }

@@ -63,7 +63,7 @@ pub(super) fn classify(
     // The body's other elements can repeat the request's credentials.
     let message = element(&text, "Message").or_else(|| batch_reason(&text));
     let details = [code, message].into_iter().flatten();
-    let why = shorten(&details.fold(format!("HTTP {status}"), |why, more| why + ": " + more));
+    let why = shorten(&details.fold(label(status), |why, more| why + ": " + more));
     let why = if status == 403 { format!("{why}{hint}") } else { why };
     let why = match code {
         Some("BlobArchived" | "InvalidObjectState") => format!("{why} {ARCHIVED}"),
@@ -76,7 +76,12 @@ pub(super) fn classify(
 
 /// Returns whether the server refused the form of a request.
 pub(super) fn is_bad_request(error: &Error) -> bool {
-    matches!(error, Error::Denied { why, .. } if why.starts_with("HTTP 400"))
+    matches!(error, Error::Denied { why, .. } if why.starts_with(&label(400)))
+}
+
+/// Returns the start of the cause of a response with this status.
+fn label(status: u16) -> String {
+    format!("HTTP {status}")
 }
 
 /// Finds the HTTP status of a response, or of a part of an Azure batch.

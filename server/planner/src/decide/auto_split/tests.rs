@@ -289,8 +289,14 @@ fn a_split_waits_for_disk_space_and_says_so() {
     observed.bytes.insert(5, 64 << 30);
     observed.full.insert(2);
     assert!(AutoSplit::default().next(&records, &observed, now).is_empty());
-    let reasons = balancer_status(&records, &observed, now).reasons.concat();
-    assert!(reasons.contains("s5 waits to be split: the disk of n2"), "{reasons}");
+    let status = balancer_status(&records, &observed, now);
+    let at =
+        status.reasons.iter().position(|it| it.contains("s5 waits to be split: the disk of n2"));
+    assert_eq!(
+        at.and_then(|at| status.causes().nth(at)),
+        Some(StallCause::DiskSpace),
+        "{status:?}"
+    );
 }
 
 #[test]
@@ -316,8 +322,8 @@ fn refused_split_is_reported_and_backs_off() {
         first_choice(&mut splits, (&records, &observed), now, 1),
         Some((0, (5, SplitBy::Size)))
     );
-    splits.refused(5, "one entity".to_owned(), now);
-    assert_eq!(splits.reasons(), [(5, "one entity".to_owned())].into());
+    splits.refused(5, Obstacle::other("one entity"), now);
+    assert_eq!(splits.reasons(), [(5, Obstacle::other("one entity"))].into());
     assert_eq!(first_choice(&mut splits, (&records, &observed), now, 299), None);
     let later = now + Duration::from_secs(300);
     assert_eq!(
@@ -352,14 +358,15 @@ fn load_split_halves_the_load_and_skips_a_hot_entity() {
     assert_eq!(at(&[10, 10, 10, 10]), Ok(120));
     assert_eq!(at(&[40, 5, 5, 10]), Ok(110));
     assert_eq!(at(&[5, 5, 10, 40]), Ok(130));
-    assert!(at(&[0, 0, 0, 0]).is_err_and(|why| why.contains("no recent load")));
-    let hot = at(&[1, 97, 1, 1]);
-    assert!(hot.is_err_and(|why| why.contains("97 %") && why.contains("entity")));
+    assert!(at(&[0, 0, 0, 0]).is_err_and(|why| why.text.contains("no recent load")));
+    let Obstacle { cause, text } = at(&[1, 97, 1, 1]).unwrap_err();
+    assert!(text.contains("97 %") && text.contains("entity") && cause == StallCause::OneEntity);
     assert_eq!(at(&[20, 75, 3, 2]), Ok(110), "other keys are split from the hot spot");
     let by_size = |by_size| {
         let points = peer::SplitPoints { by_size, ..Default::default() };
         split_point(&shard, &points, SplitBy::Size)
     };
     assert_eq!(by_size(Some(117)), Ok(117));
-    assert!(by_size(None).is_err() && by_size(Some(100)).is_err() && by_size(Some(140)).is_err());
+    assert_eq!(by_size(None).unwrap_err().cause, StallCause::OneEntity);
+    assert!(by_size(Some(100)).is_err() && by_size(Some(140)).is_err());
 }

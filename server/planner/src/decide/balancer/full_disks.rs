@@ -10,6 +10,7 @@ use super::start::{begin, check_backoff};
 use crate::decide::operations::OperationSpec;
 use crate::decide::planning::{moves_of, settings, view};
 use crate::observed::ObservedState;
+use crate::obstacle::Obstacle;
 use crate::placement;
 use crate::placement::model::{Disk, Goal, NodeRole};
 use crate::record_set::RecordSet;
@@ -96,12 +97,12 @@ fn select_moves(disk: Disk, mut movable: Vec<v1::PlannedMove>) -> Vec<v1::Planne
 
 /// Explains to operators why full nodes are skipped. A decommissioned or gone node may still run and
 /// report its disk, but would get no replicas anyway.
-pub(super) fn reasons(records: &RecordSet, observed: &ObservedState) -> Vec<String> {
+pub(super) fn reasons(records: &RecordSet, observed: &ObservedState) -> Vec<Obstacle> {
     let nodes = records.map.nodes.iter().filter(|node| {
         observed.full.contains(&node.id)
             && !matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
     });
-    nodes.map(|node| describe(node.id)).collect()
+    nodes.map(|node| Obstacle::new(v1::StallCause::DiskSpace, describe(node.id))).collect()
 }
 
 fn describe(node: u64) -> String {

@@ -13,6 +13,7 @@ use super::start::{begin, check_backoff, last_ended};
 use crate::decide::operations::{self, OperationSpec};
 use crate::decide::planning::{make_plan, moves_of, settings};
 use crate::observed::{ObservedState, has_majority};
+use crate::obstacle::{self, Obstacle};
 use crate::operations_record::{has_ended, is_active};
 use crate::placement::model::{Goal, PlacementPlan};
 use crate::record_set::{RecordSet, is_voter};
@@ -158,8 +159,10 @@ pub(super) fn evacuate_node(
     let keeps = |op: &v1::ClusterOperation| {
         op.message == message || (message.is_empty() && operations::is_wait(op))
     };
-    let operation = list.find(|op| op.id == id && !keeps(op));
-    operation.map(|operation| operation.message = message).is_some()
+    let Some(operation) = list.find(|op| op.id == id && !keeps(op)) else { return false };
+    // Even a lack of disk space counts as `Other`, or the waits of its moves would replace it.
+    obstacle::record(operation, (!message.is_empty()).then(|| Obstacle::other(message)));
+    true
 }
 
 /// Returns the plan's additions to shards that may move.

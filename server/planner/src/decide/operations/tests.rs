@@ -506,6 +506,10 @@ fn a_move_says_what_it_waits_for_until_it_proceeds() {
     start(&mut records, spec(OperationKind::Move, &[planned(1, 2, 4)]));
     let id = start(&mut records, spec(OperationKind::Move, &[planned(2, 2, 4)]));
     assert_eq!(message(&mut records, id, &none), "waiting for other moves to end");
+    records.operations.list[1].cause = 0;
+    message(&mut records, id, &none);
+    assert_eq!(records.operations.list[1].cause(), v1::StallCause::Wait, "as 0.5.0 recorded it");
+    records.operations.list[1].message = "the words of another release".to_owned();
     records.operations.list[1].cancelling = true;
     assert_eq!(message(&mut records, id, &none), "", "it has ended");
 }
@@ -524,6 +528,8 @@ fn an_operators_move_waits_for_space_above_the_reserve() {
     });
     let said = message(&mut records, first, &with_disk(61));
     assert_eq!(said, "no disk space for s1 above the reserve of n4");
+    assert_eq!(records.operations.list[0].cause(), v1::StallCause::DiskSpace);
+    records.operations.list[0].message = "the words of another release".to_owned();
     assert_eq!(message(&mut records, first, &with_disk(31)), "");
     assert_eq!(joining(&records).len(), 1, "either fits, but not both");
     let said = message(&mut records, second, &with_disk(31));

@@ -1,47 +1,49 @@
 //! Writes into an operation's message what it waits for. Splits and merges do so in their steps.
 
-use coracle_proto::v1;
-use v1::{OperationKind, OperationState};
+use coracle_proto::{causes, v1};
+use v1::{OperationKind, OperationState, StallCause};
 
 use super::room::{Fit, Room};
 use super::{Reachability, hosts_replicas};
 use crate::observed::has_majority;
+use crate::obstacle::{self, Obstacle};
 use crate::operations_record::has_ended;
 use crate::record_set::RecordSet;
 
-/// Start of the message of a wait that ends by itself, or whose cause `coracle doctor` reports
-/// anyway. The diagnosis matches it, to tell such a wait from a stall.
-const WAITING_FOR: &str = "waiting for ";
-/// Start of the message of a move that waits until an operator acts, which is a stall.
-const NO_ROOM: &str = "no disk space for ";
-
 /// Returns whether an operation's message tells of a wait that is no stall.
 pub(crate) fn is_wait(operation: &v1::ClusterOperation) -> bool {
-    !reshapes(operation) && operation.message.starts_with(WAITING_FOR)
+    causes::of_operation(operation) == Some(StallCause::Wait)
 }
 
-/// Says what each operation waits for, unless its message has a stall or the cause of its end.
+/// Says what each operation waits for, unless its message has a stall of the plan or the cause of
+/// its end.
 pub(super) fn explain(records: &mut RecordSet, reach: &Reachability) {
     for at in 0..records.operations.list.len() {
         let operation = &records.operations.list[at];
-        let is_open = operation.message.is_empty() || operation.message.starts_with(NO_ROOM);
-        if is_wait(operation) || (is_open && !reshapes(operation)) {
-            records.operations.list[at].message =
-                message(records, operation, reach).unwrap_or_default();
+        let cause = causes::of_operation(operation);
+        if cause != Some(StallCause::Other) && !reshapes(operation) {
+            let found = obstacle_of(records, operation, reach);
+            obstacle::record(&mut records.operations.list[at], found);
         }
     }
+}
+
+/// Describes a wait. The controller and `doctor` of releases up to 0.5.0 know it by its first two
+/// words.
+fn wait(awaited: &str) -> Obstacle {
+    Obstacle::new(StallCause::Wait, format!("waiting for {awaited}"))
 }
 
 fn reshapes(operation: &v1::ClusterOperation) -> bool {
     operation.split.is_some() || operation.merge.is_some()
 }
 
-/// Returns the message of an operation that makes no progress.
-fn message(
+/// Returns what keeps an operation from making progress.
+fn obstacle_of(
     records: &RecordSet,
     operation: &v1::ClusterOperation,
     reach: &Reachability,
-) -> Option<String> {
+) -> Option<Obstacle> {
     let open = || operation.moves.iter().filter(|step| !has_ended(step.state()));
     let running = || open().filter(|step| step.state() == OperationState::Running);
     let proceeds = running().any(|step| reach.can_proceed(&records.map, step));
@@ -49,22 +51,21 @@ fn message(
         return None;
     }
     match running().chain(open()).next() {
-        Some(step) => message_of_move(records, operation.kind(), step, reach),
+        Some(step) => obstacle_of_move(records, operation.kind(), step, reach),
         None if operation.kind() == OperationKind::Decommission => {
-            let awaited = awaited_by_decommission(records, operation.node, reach);
-            Some(format!("{WAITING_FOR}{awaited}"))
+            Some(wait(&awaited_by_decommission(records, operation.node, reach)))
         }
         // Its transfers are under way.
         None => None,
     }
 }
 
-fn message_of_move(
+fn obstacle_of_move(
     records: &RecordSet,
     kind: OperationKind,
     step: &v1::OperationMove,
     reach: &Reachability,
-) -> Option<String> {
+) -> Option<Obstacle> {
     let v1::OperationMove { shard: id, to_node, .. } = *step;
     let shard = records.map.shards.iter().find(|shard| shard.id == id)?;
     let awaited = if reach.unreachable.contains(&to_node) {
@@ -83,10 +84,13 @@ fn message_of_move(
         match Room::new(records, reach).fit(kind, shard, step) {
             Fit::Now => "other moves to end".to_owned(),
             Fit::Later => format!("disk space on n{to_node}, which its other moves may leave"),
-            Fit::No => return Some(format!("{NO_ROOM}s{id} above the reserve of n{to_node}")),
+            Fit::No => {
+                let text = format!("no disk space for s{id} above the reserve of n{to_node}");
+                return Some(Obstacle::new(StallCause::DiskSpace, text));
+            }
         }
     };
-    Some(format!("{WAITING_FOR}{awaited}"))
+    Some(wait(&awaited))
 }
 
 fn awaited_by_decommission(records: &RecordSet, node: u64, reach: &Reachability) -> String {

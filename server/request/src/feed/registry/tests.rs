@@ -185,7 +185,11 @@ fn a_node_that_is_cut_off_ends_its_watches_and_refuses_new_ones_for_a_time() {
 fn a_full_node_refuses_watches_until_one_ends() {
     let mut registry = registry();
     let watches: Vec<_> = (0..WATCHES_MAX).map(|_| add(&mut registry, 1, "a")).collect();
-    assert_eq!(registry.check_room().unwrap_err().reason, Reason::Overloaded);
+    let full = registry.check_room().unwrap_err();
+    assert_eq!(
+        (full.reason, full.text(metadata::LIMIT)),
+        (Reason::Overloaded, Some("WATCHES_MAX"))
+    );
     registry.remove(watches[0]);
     assert_eq!(registry.check_room(), Ok(()));
 }

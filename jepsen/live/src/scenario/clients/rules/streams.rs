@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_client::{ErrorKind, Outcome};
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::{cluster, v1};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -187,7 +187,7 @@ fn broken() -> Answers {
     refuse(&fault(Reason::Draining))
 }
 
-/// Returns a node's refusal, which only its words tell from other overload.
+/// Returns a node's refusal, which the name of its limit tells from other overload.
 fn full_of_watches() -> Fault {
-    Fault::new(Reason::Overloaded, "this node serves 10000 watches already: try another node")
+    Fault::new(Reason::Overloaded, "in any words").with(metadata::LIMIT, "WATCHES_MAX")
 }
