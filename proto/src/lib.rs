@@ -39,6 +39,8 @@ pub mod limits;
 
 pub mod reason;
 
+pub mod causes;
+
 pub mod formats;
 
 pub mod entity;

@@ -5344,6 +5344,9 @@ pub struct NodeProblem {
     /// Affected shards; empty if the whole node is affected.
     #[prost(uint64, repeated, tag = "4")]
     pub shards: ::prost::alloc::vec::Vec<u64>,
+    /// Set if problems of this name have several causes, whose remedies differ.
+    #[prost(enumeration = "ProblemCause", tag = "5")]
+    pub cause: i32,
 }
 /// See AdminService.NodeStatus.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6102,6 +6105,9 @@ pub struct ClusterOperation {
     /// Details of a merge.
     #[prost(message, optional, tag = "16")]
     pub merge: ::core::option::Option<ShardMerge>,
+    /// What `message` tells of, while an operation other than a split or merge is blocked.
+    #[prost(enumeration = "StallCause", tag = "17")]
+    pub cause: i32,
 }
 /// See AdminService.SplitShard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6315,6 +6321,9 @@ pub struct Balancing {
     /// Milliseconds between two splits or merges on a node, since each briefly slows requests.
     #[prost(uint64, tag = "10")]
     pub split_pause_ms: u64,
+    /// The cause of each of `reasons`, in their order. Empty in release 0.5.0 and earlier.
+    #[prost(enumeration = "StallCause", repeated, tag = "11")]
+    pub causes: ::prost::alloc::vec::Vec<i32>,
 }
 /// See AdminService.SetBalancing. Unset fields keep their value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6430,6 +6439,55 @@ impl ReplicaVerdict {
             "REPLICA_VERDICT_EQUAL" => Some(Self::Equal),
             "REPLICA_VERDICT_DIFFERS" => Some(Self::Differs),
             "REPLICA_VERDICT_DISPUTED" => Some(Self::Disputed),
+            _ => None,
+        }
+    }
+}
+/// Tells apart the problems that share a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ProblemCause {
+    /// The problem has only one cause, or the node runs release 0.5.0 or earlier.
+    Unspecified = 0,
+    /// insecure: the node accepts connections without TLS.
+    PlainText = 1,
+    /// insecure: one CA signs both nodes and clients.
+    SharedCa = 2,
+    /// not_encrypted: the data directory is not encrypted.
+    PlainData = 3,
+    /// not_encrypted: the data directory is encrypted, but the backups are not.
+    PlainBackups = 4,
+    /// standby_behind: the standby lacks recent writes, and a follower can bring them.
+    StandbyLagging = 5,
+    /// standby_behind: the standby gets no more writes.
+    StandbyOutdated = 6,
+}
+impl ProblemCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PROBLEM_CAUSE_UNSPECIFIED",
+            Self::PlainText => "PROBLEM_CAUSE_PLAIN_TEXT",
+            Self::SharedCa => "PROBLEM_CAUSE_SHARED_CA",
+            Self::PlainData => "PROBLEM_CAUSE_PLAIN_DATA",
+            Self::PlainBackups => "PROBLEM_CAUSE_PLAIN_BACKUPS",
+            Self::StandbyLagging => "PROBLEM_CAUSE_STANDBY_LAGGING",
+            Self::StandbyOutdated => "PROBLEM_CAUSE_STANDBY_OUTDATED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PROBLEM_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "PROBLEM_CAUSE_PLAIN_TEXT" => Some(Self::PlainText),
+            "PROBLEM_CAUSE_SHARED_CA" => Some(Self::SharedCa),
+            "PROBLEM_CAUSE_PLAIN_DATA" => Some(Self::PlainData),
+            "PROBLEM_CAUSE_PLAIN_BACKUPS" => Some(Self::PlainBackups),
+            "PROBLEM_CAUSE_STANDBY_LAGGING" => Some(Self::StandbyLagging),
+            "PROBLEM_CAUSE_STANDBY_OUTDATED" => Some(Self::StandbyOutdated),
             _ => None,
         }
     }
@@ -6696,6 +6754,47 @@ impl OperationState {
             "OPERATION_STATE_DONE" => Some(Self::Done),
             "OPERATION_STATE_CANCELLED" => Some(Self::Cancelled),
             "OPERATION_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// What keeps an operation or the balancer from proceeding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StallCause {
+    /// Nothing does, or the controller runs release 0.5.0 or earlier.
+    Unspecified = 0,
+    /// An obstacle that has no value of its own, such as too few nodes.
+    Other = 1,
+    /// A wait that ends by itself, or whose cause `coracle doctor` reports as another problem.
+    Wait = 2,
+    /// A disk lacks space.
+    DiskSpace = 3,
+    /// A shard cannot split, because one entity has nearly all its keys or its load.
+    OneEntity = 4,
+}
+impl StallCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STALL_CAUSE_UNSPECIFIED",
+            Self::Other => "STALL_CAUSE_OTHER",
+            Self::Wait => "STALL_CAUSE_WAIT",
+            Self::DiskSpace => "STALL_CAUSE_DISK_SPACE",
+            Self::OneEntity => "STALL_CAUSE_ONE_ENTITY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STALL_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STALL_CAUSE_OTHER" => Some(Self::Other),
+            "STALL_CAUSE_WAIT" => Some(Self::Wait),
+            "STALL_CAUSE_DISK_SPACE" => Some(Self::DiskSpace),
+            "STALL_CAUSE_ONE_ENTITY" => Some(Self::OneEntity),
             _ => None,
         }
     }
@@ -11250,7 +11349,8 @@ pub struct StandbyRecord {
     /// Time of the follower's latest report, in milliseconds since 1970.
     #[prost(uint64, tag = "6")]
     pub reported_ms: u64,
-    /// What the follower last reported that it does or waits for.
+    /// What the follower last reported that it does or waits for. A follower that cannot go on puts
+    /// the mark `stopped: ` before its reason.
     #[prost(string, tag = "7")]
     pub message: ::prost::alloc::string::String,
     /// The promotion that has begun on this standby; 0 if none has.
