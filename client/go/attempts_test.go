@@ -31,6 +31,7 @@ type paced struct {
 	serve             func(arrival)
 	arrivals, streams atomic.Int64
 	isNarrow          atomic.Bool // It sends 100 kB a second.
+	isHung            atomic.Bool // It answers no scan, and no watch of the map.
 }
 
 type pacedListener struct {
@@ -95,9 +96,21 @@ func (p *paced) Pipeline(stream v1.KvService_PipelineServer) error {
 
 func (p *paced) Scan(_ *v1.ScanRequest, stream v1.KvService_ScanServer) error {
 	p.arrivals.Add(1)
+	p.hang(stream.Context())
 	entries := []*v1.KeyValue{{Key: []byte("k"), Entry: &v1.Entry{Value: make([]byte, 300_000)}}}
 	_ = stream.Send(&v1.ScanResponse{Entries: entries, ResumeToken: []byte("k")})
 	return stream.Send(&v1.ScanResponse{Entries: entries, Done: true})
+}
+
+func (p *paced) WatchMap(_ *v1.WatchMapRequest, stream v1.ClusterService_WatchMapServer) error {
+	p.hang(stream.Context())
+	return p.scripted.WatchMap(nil, stream)
+}
+
+func (p *paced) hang(ctx context.Context) {
+	if p.isHung.Load() {
+		<-ctx.Done()
+	}
 }
 
 // answer serves a get with a value of this size.
@@ -131,6 +144,26 @@ func TestMovingPagesAreSentOnce(t *testing.T) {
 		check(err)
 		equal(t, node.arrivals.Load(), 1)
 	}
+}
+
+func TestOnlyALongWaitOfAScanDivertsCallsUntilAProbeIsAnswered(t *testing.T) {
+	node, kv := startPaced(t, nil)
+	node.isHung.Store(true)
+	scan := func(limit time.Duration) time.Duration {
+		began := time.Now()
+		limited, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		_, _, err := kv.List(limited, coracle.All(), 1, "")
+		fails(t, err, coracle.TimedOut)
+		return time.Since(began)
+	}
+	if scan(20*time.Millisecond) < 500*time.Millisecond { // A busy machine may stretch it.
+		equal(t, kv.Avoids(node.address), false)
+	}
+	scan(1500 * time.Millisecond)
+	equal(t, kv.Avoids(node.address), true)
+	node.isHung.Store(false)
+	eventually(t, "an answered probe", func() bool { return !kv.Avoids(node.address) })
 }
 
 func TestASilentStreamIsReplaced(t *testing.T) {

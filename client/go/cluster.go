@@ -6,16 +6,11 @@ package coracle
 import (
 	"cmp"
 	"context"
-	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/status"
 
 	v1 "coracle/v1"
 )
@@ -78,7 +73,7 @@ func connect(ctx context.Context, config Config, seeds []string) (*cluster, erro
 		c.cache = &cache{bytesMax: config.CacheBytes, keyspaces: map[string]*watched{}}
 	}
 	go c.followFiles()
-	if err := c.retry(ctx, &call{}, c.fetchFirstMap); err != nil {
+	if err := c.retry(ctx, &call{persists: true}, c.fetchFirstMap); err != nil {
 		c.close()
 		return nil, err
 	}
@@ -118,31 +113,10 @@ func (c *cluster) replace(old *node) {
 	defer c.mu.Unlock()
 	if c.nodes[old.address] == old {
 		n := newNode(c, old.address)
-		n.window = old.window
-		n.avoidUntil.Store(old.avoidUntil.Load())
+		n.window, n.prober = old.window, old.prober
 		n.Connect() // Calls avoid the node for as long as this fails.
 		old.retire(c.attemptTimeoutMax())
 		c.nodes[old.address] = n
-	}
-}
-
-// probe replaces a silent connection, unless it answers a request that needs no work. A firewall
-// may have forgotten it, and gRPC's pings would take 15 s to tell.
-func (c *cluster) probe(n *node) {
-	if n.GetState() != connectivity.Ready || n.isProbed.Swap(true) {
-		return
-	}
-	defer n.isProbed.Store(false)
-	ctx, cancel := context.WithTimeout(n.ctx, c.attemptTimeout())
-	defer cancel()
-	maps, err := v1.NewClusterServiceClient(n).WatchMap(ctx, &v1.WatchMapRequest{FromEpoch: math.MaxUint64})
-	if err == nil {
-		if headers, _ := maps.Header(); headers == nil {
-			_, err = maps.Recv()
-		}
-	}
-	if status.Code(err) == codes.DeadlineExceeded {
-		c.replace(n)
 	}
 }
 
@@ -176,7 +150,10 @@ func (c *cluster) watchMap() {
 			var response *v1.WatchMapResponse
 			if response, err = maps.Recv(); err == nil {
 				err = c.install(response.Map)
-				hadMap = hadMap || err == nil
+			}
+			if err == nil {
+				hadMap = true
+				n.prober.report(answered)
 			}
 		}
 		if cancel(); hadMap {

@@ -70,6 +70,7 @@ type Error struct {
 	Attempts   int               // 0 if the call was never sent.
 
 	isWrite bool
+	isBreak bool // The connection has failed, or leads to another cluster.
 	cause   error
 }
 
@@ -108,15 +109,23 @@ func (e *Error) number(name string) uint64 {
 // isAbort reports whether a commit or a check of reads was aborted, whatever the cause.
 func (e *Error) isAbort() bool { return e.Reason == "TRANSACTION_ABORTED" }
 
-// isFullOfWatches reports whether a node has all the watches that it allows. Only its words say so.
+// isFullOfWatches reports whether a node has all the watches that it allows. Releases up to 0.5.0
+// say so only in words.
 func (e *Error) isFullOfWatches() bool {
-	return e.Kind == Overloaded && strings.Contains(e.Message, "watches already")
+	return e.Kind == Overloaded && (e.Metadata["limit"] == "WATCHES_MAX" || strings.Contains(e.Message, "watches already"))
+}
+
+// refusesCaller reports whether a node has objected to the caller, which shows that it serves others.
+func (e *Error) refusesCaller() bool {
+	return e.Reason != "" &&
+		(e.Kind == Unauthenticated || e.Kind == NotAllowed || e.Kind == RateLimited || e.Kind == QuotaExceeded)
 }
 
 // addsLoad reports whether a retry would worsen what has caused the error. A lock passes by itself,
-// and a node that reports an unknown outcome waits for a quorum.
-func (e *Error) addsLoad() bool {
-	return e.Kind == Overloaded && e.Reason != "KEY_LOCKED" || e.Kind == TimedOut && e.Reason != "OUTCOME_UNKNOWN"
+// a node that reports an unknown outcome waits for a quorum, and one that is not serving is left.
+func (e *Error) addsLoad(node verdict) bool {
+	return e.Kind == Overloaded && e.Reason != "KEY_LOCKED" ||
+		e.Kind == TimedOut && e.Reason != "OUTCOME_UNKNOWN" && node == serving
 }
 
 // isPassing reports whether a caller that waits anyway should wait for this error to pass.
@@ -175,9 +184,10 @@ func statusError(err error, address string) *Error {
 		if e.Kind == Internal { // The stream broke, or ended early.
 			e.Kind = Unavailable
 		}
+		e.isBreak = e.Kind == Unavailable
 		return e
 	}
 	e := nodeError(received.Code(), received.Message(), info.Reason, info.Metadata)
-	e.RetryAfter = delay
+	e.RetryAfter, e.isBreak = delay, e.Reason == "WRONG_CLUSTER"
 	return e
 }

@@ -36,6 +36,13 @@ func (c *Client) Spent() float64 {
 	return c.cluster.budget.spent
 }
 
+// Exhaust empties the retry budget for longer than any test runs.
+func (c *Client) Exhaust() {
+	c.cluster.budget.mu.Lock()
+	defer c.cluster.budget.mu.Unlock()
+	c.cluster.budget.spent, c.cluster.budget.refilled = 1e9, time.Now()
+}
+
 // Suspend makes the client's monotonic clock stand still for a time, as on a suspended machine.
 func (c *Client) Suspend(span time.Duration) {
 	c.cluster.beganMs.Add(-span.Milliseconds())
@@ -48,7 +55,7 @@ func (c *Client) Suspend(span time.Duration) {
 // NowMs returns the client's estimate of the cluster's time.
 func (c *Client) NowMs() uint64 { return c.cluster.nowMs() }
 
-// Calls returns how many calls the client has sent over pipelines since its last charged retry.
+// Calls returns how many calls the client has made since its last charged retry.
 func (c *Client) Calls() int { return int(c.cluster.budget.calls.Load()) }
 
 // Avoids returns whether calls prefer other nodes to the one at this address.

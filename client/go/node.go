@@ -19,8 +19,6 @@ import (
 const (
 	// responseBytesMax fits the largest shard map and the largest response to a batch get.
 	responseBytesMax = 16 << 20
-	// avoidFor is how long calls prefer others to a node that stayed silent for an attempt.
-	avoidFor = 3 * time.Second
 	// streamsMax limits the watches, scans and deletions on one connection; more get another. A node
 	// accepts 1,024 streams there. The rest are for other calls, and for streams that are closing.
 	streamsMax = 896
@@ -31,19 +29,17 @@ const (
 // node is a connection. It serves as the grpc.ClientConnInterface of calls outside the pipeline.
 type node struct {
 	*grpc.ClientConn
-	address    string
-	secrets    *secrets
-	began      time.Time
-	dial       func() *shared
-	ctx        context.Context
-	cancel     context.CancelFunc
-	window     *window
-	progress   *progress // Of the node's own connection.
-	lastID     atomic.Uint64
-	heardAt    atomic.Int64 // The instant of the last message on a pipeline.
-	lateAt     atomic.Int64 // The instant of the last response whose caller had given up.
-	isProbed   atomic.Bool
-	avoidUntil atomic.Pointer[time.Time]
+	address  string
+	secrets  *secrets
+	began    time.Time
+	dial     func() *shared
+	ctx      context.Context
+	cancel   context.CancelFunc
+	window   *window
+	prober   *prober
+	progress *progress // Of the node's own connection.
+	lastID   atomic.Uint64
+	lateAt   atomic.Int64 // The instant of the last response whose caller had given up.
 
 	mu      sync.Mutex
 	current *pipeline   // For new operations. Nil until one needs it.
@@ -61,6 +57,7 @@ type shared struct {
 
 func newNode(c *cluster, address string) *node {
 	n := &node{address: address, secrets: c.secrets.Load(), began: time.Now(), window: &window{}}
+	n.prober = &prober{cluster: c, address: address}
 	n.ctx, n.cancel = context.WithCancel(c.ctx)
 	redial := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
 	options := []grpc.DialOption{
@@ -132,12 +129,7 @@ func (n *node) markFull(s *shared) {
 	s.room = max(min(s.room, s.streams-1), 1)
 }
 
-// silence returns the time since a pipeline last moved.
-func (n *node) silence() time.Duration {
-	return instant() - time.Duration(max(n.heardAt.Load(), n.progress.ofPipeline.Load()))
-}
-
+// isUsable reports whether the node is not down. gRPC learns of a failed dial before any call does.
 func (n *node) isUsable() bool {
-	until := n.avoidUntil.Load()
-	return (until == nil || time.Now().After(*until)) && n.GetState() != connectivity.TransientFailure
+	return n.prober.verdict() != down && n.GetState() != connectivity.TransientFailure
 }

@@ -28,8 +28,6 @@ const (
 	operationBytesMax = 4<<20 + 192<<10
 	// idleBytesMax is the largest buffer that an idle exchange keeps.
 	idleBytesMax = 4 << 10
-	// silentAfter is the silence from which a timeout counts against a stream. A short deadline does not.
-	silentAfter = 500 * time.Millisecond
 	// silentStreamsMax limits the silent streams that stay open: one for each first attempt that fits
 	// into the longest. Beyond it, the oldest closes.
 	silentStreamsMax = 1 << doublingsMax
@@ -113,19 +111,8 @@ func (c *cluster) exchange(
 	p := n.submit(x, sentAt)
 	if e = n.await(ctx, call, p, x, limit); e != nil {
 		isLate := e.Kind == TimedOut && ctx.Err() != context.Canceled
-		// At an address that the map lacks there may be a proxy, whose next stream reaches another node.
-		// A node that has responded since may only have a stalled shard. One with a window is overloaded,
-		// and the calls that others would forward to it have no window. But a node that hangs never lifts
-		// its window, so that excuses only one attempt.
-		took := instant() - sentAt
-		proof := took - time.Millisecond
-		if n.window.isInForce() {
-			proof += c.attemptTimeout()
-		}
-		if isLate && n.leaveIfSilent(p) && took >= silentAfter && n.silence() >= proof &&
-			slices.Contains(c.routes.Load().addresses, n.address) {
-			until := time.Now().Add(avoidFor)
-			n.avoidUntil.Store(&until)
+		if isLate {
+			call.last.waited, call.last.still = instant()-sentAt, n.leaveIfSilent(p)
 		}
 		call.last.isSlow = isLate && time.Duration(n.lateAt.Load()) > call.began
 		e.Outcome = n.withdraw(p, x)
@@ -219,21 +206,22 @@ func (n *node) withdraw(p *pipeline, x *exchange) Outcome {
 	return NotApplied
 }
 
-// leaveIfSilent returns whether p is silent, and then gives later operations a new stream. A proxy
-// keeps the connection alive while the node behind one stream hangs.
-func (n *node) leaveIfSilent(p *pipeline) bool {
+// leaveIfSilent returns how long p has owed a message without moving. If that makes it silent, later
+// operations get a new stream. A proxy keeps the connection alive while the node behind one hangs.
+func (n *node) leaveIfSilent(p *pipeline) (still time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	movedAt := max(p.owedSince, time.Duration(n.progress.ofPipeline.Load()))
-	isSilent := p.owedSince != 0 && instant()-movedAt >= silentAfter
-	if isSilent && n.current == p {
+	if p.owedSince != 0 {
+		still = instant() - max(p.owedSince, time.Duration(n.progress.ofPipeline.Load()))
+	}
+	if still >= silentAfter && n.current == p {
 		n.current, n.silent = nil, append(n.silent, p)
 		if oldest := n.silent[0]; len(n.silent) > silentStreamsMax {
 			n.silent = slices.Delete(n.silent, 0, 1)
 			n.closeIfUnused(oldest)
 		}
 	}
-	return isSilent
+	return still
 }
 
 // closeIfUnused needs the node's mutex.
@@ -322,7 +310,7 @@ func (n *node) receive(stream v1.KvService_PipelineClient, p *pipeline) error {
 			return err
 		}
 		now := instant()
-		n.heardAt.Store(int64(now))
+		n.prober.report(answered)
 		n.window.resize(int(message.Window))
 		n.mu.Lock()
 		for _, response := range message.Responses {

@@ -72,6 +72,12 @@ func (*progress) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Cont
 
 func (*progress) HandleConn(context.Context, stats.ConnStats) {}
 
+// findingsSince returns those of an attempt outside a pipeline, which was sent at this instant.
+func (p *progress) findingsSince(sentAt time.Duration) findings {
+	now := instant()
+	return findings{waited: now - sentAt, still: now - max(sentAt, time.Duration(p.ofScans.Load()))}
+}
+
 // guardPage calls cancel once no part of a page has arrived for the patience, or the context ends.
 func (p *progress) guardPage(ctx context.Context, patience time.Duration, cancel func()) (stop func()) {
 	stopped := make(chan struct{})

@@ -25,7 +25,7 @@ const (
 	doublingsMax = 3
 	// detourBytesMax is the largest late write that another node gets: half a second at 1 Mbit/s.
 	detourBytesMax = 64 << 10
-	// unpaidPauseMax is the longest pause of a write in doubt that has no token.
+	// unpaidPauseMax is the longest pause of a call that goes on without a token.
 	unpaidPauseMax = time.Second
 	// refusalsMax is how often a call meets a refusal of the same credentials. One node may be wrong
 	// alone: its clock is off, or it lacks the newest policy.
@@ -49,6 +49,7 @@ type call struct {
 	isWrite     bool
 	isPipelined bool
 	endsOnAbort bool     // An aborted commit is not repeated.
+	persists    bool     // An empty budget slows the call down, but does not end it.
 	outcome     Outcome  // Of all attempts so far; empty means NotApplied.
 	failed      []string // The address of each attempt that another node may do better.
 	id          *v1.RequestId
@@ -62,8 +63,11 @@ type call struct {
 	caller         context.Context // The context of such a call.
 }
 
-// findings are what a failed attempt on a pipeline shows beside its error.
+// findings are what a failed attempt shows beside its error.
 type findings struct {
+	waited, still time.Duration // See timedOut. Both are 0 if the attempt was not made.
+
+	// Only attempts on a pipeline have these.
 	isSlow  bool // The node lives, and needs a longer limit.
 	isHeavy bool // The request is large, the node overloaded, or the shard busy with others.
 	isCut   bool // The call has no time for more.
@@ -89,7 +93,14 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 	return c.retryWithin(ctx, call, func(limit time.Duration, n *node) error {
 		limited, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
-		return attempt(limited, n)
+		sentAt := instant()
+		err := attempt(limited, n)
+		if err == nil {
+			n.prober.report(answered)
+		} else {
+			call.last = n.progress.findingsSince(sentAt)
+		}
+		return err
 	})
 }
 
@@ -103,6 +114,7 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 		deadline, expiry = began.Add(c.timeout()), nil
 	}
 	call.began, call.deadline = instant(), deadline
+	c.budget.calls.Add(1)
 	defer c.ids.close(call)
 	var e *Error
 	var count tally
@@ -127,12 +139,9 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 		}
 		previous := e
 		e = statusError(err, n.address)
-		isSilent := e.Kind == TimedOut && e.Reason == "" && n.silence() >= limit/2
-		if isSilent && limit > time.Second/2 {
-			go c.probe(n)
-		}
+		verdict := c.reportFailure(ctx, n, e, call.last)
 		// Another node would only forward such a write to the leader again, outside this client's window.
-		stays := call.isWrite && call.last.isHeavy && e.Kind == TimedOut && !isSilent && c.leads(n, call) && n.isUsable()
+		stays := call.isWrite && call.last.isHeavy && e.Kind == TimedOut && verdict == serving && c.leads(n, call)
 		c.learn(call, &count, n, e, stays)
 		if e.Kind == Unauthenticated && c.renew(ctx, deadline, n, e) {
 			count.refusals = 0
@@ -154,23 +163,22 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			e.cause = expiry
 			break
 		}
-		// A write in doubt must learn its outcome, even without a token.
-		isCharged := call.isPipelined && (stays || e.addsLoad() && !isSilent) && ctx.Err() == nil
-		pause := pauseAfter(count.attempts)
-		if isCharged && !c.budget.spend(time.Now()) {
-			if call.outcome == "" {
-				break
-			}
-			pause = rand.N(unpaidPauseMax)
+		pause, isPaid := c.pay(ctx, count.attempts, stays || e.addsLoad(verdict))
+		if !isPaid && !call.persists && call.outcome == "" { // A write in doubt must learn its outcome.
+			break
 		}
 		sleep(ctx, max(min(pause, spare/2), e.RetryAfter))
 	}
 	return c.failure(ctx, call, count, e)
 }
 
-// pauseAfter returns the backoff after this many failures, with full jitter.
-func pauseAfter(failures int) time.Duration {
-	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax))
+// pay takes a token for a retry that is charged, and returns the pause after this many failures, with
+// full jitter. A call that goes on although it has not paid gets the longest.
+func (c *cluster) pay(ctx context.Context, failures int, isCharged bool) (pause time.Duration, isPaid bool) {
+	if isCharged && ctx.Err() == nil && !c.budget.spend(time.Now()) {
+		return rand.N(unpaidPauseMax), false
+	}
+	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax)), true
 }
 
 // leads reports whether the call needs its shard's leader, and that is n.
@@ -368,7 +376,6 @@ func (c *cluster) pipelined(
 		ctx, release = withLateCancel(ctx, c.timeout())
 		defer release()
 	}
-	c.budget.calls.Add(1)
 	err = c.retryWithin(ctx, call, func(limit time.Duration, n *node) (err error) {
 		response, err = c.exchange(ctx, call, n, limit, c.traced(ctx, build()))
 		return err

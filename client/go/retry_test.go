@@ -49,6 +49,7 @@ type scripted struct {
 	requests []*v1.PipelineRequest
 	asked    int                                    // The calls of GetMap.
 	watch    func(v1.FeedService_WatchServer) error // Serves each watch.
+	scan     func(v1.KvService_ScanServer) error    // Serves each scan.
 	waits    atomic.Int64                           // The calls of Wait in progress. None is ever answered.
 	// answer is optional. It completes each response after the script's end.
 	answer func(*v1.PipelineRequest, *v1.PipelineResponse)
@@ -79,6 +80,13 @@ func (s *scripted) Watch(stream v1.FeedService_WatchServer) error {
 	watch := s.watch
 	s.mu.Unlock()
 	return watch(stream)
+}
+
+func (s *scripted) Scan(_ *v1.ScanRequest, stream v1.KvService_ScanServer) error {
+	s.mu.Lock()
+	scan := s.scan
+	s.mu.Unlock()
+	return scan(stream)
 }
 
 func (s *scripted) Wait(ctx context.Context, _ *v1.WaitRequest) (*v1.WaitResponse, error) {
@@ -246,6 +254,47 @@ func TestTheBudgetEndsRetriesButNoWriteInDoubt(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestTheBudgetEndsANewScanButNoBegunOneAndNoWatch(t *testing.T) {
+	t.Parallel()
+	node, overloaded := startScripted(t, distant("default")), status.Error(codes.ResourceExhausted, "overloaded")
+	var scans, watches atomic.Uint64
+	node.set(func() { // Every other stream has one part, and all end with the error.
+		node.scan = func(stream v1.KvService_ScanServer) error {
+			if number := scans.Add(1); number%2 == 0 {
+				_ = stream.Send(&v1.ScanResponse{ResumeToken: []byte("k"), Done: number != 4})
+			}
+			return overloaded
+		}
+		node.watch = func(stream v1.FeedService_WatchServer) error {
+			if number := watches.Add(1); number%2 == 0 {
+				_ = stream.Send(&v1.WatchResponse{ResolvedVersion: number})
+			}
+			return overloaded
+		}
+	})
+	scan := func(kv *coracle.Client) (err error) {
+		for _, err = range kv.Pages(ctx, coracle.All()) {
+			kv.Exhaust()
+		}
+		return err
+	}
+	watch := func(kv *coracle.Client, until coracle.Version) {
+		for event, err := range kv.Watch(ctx, coracle.All(), coracle.WatchOptions{}) {
+			if check(err); event.Resolved == until {
+				return
+			}
+		}
+	}
+	scanner, watcher := node.connect(t, patient), node.connect(t, patient)
+	_, _, err := scanner.List(ctx, coracle.All(), 1, "")
+	watch(watcher, 2)
+	equal(t, []any{err, scanner.Spent(), watcher.Spent()}, []any{nil, 1, 1})
+	equal(t, []any{scan(scanner), scans.Load()}, []any{nil, 6})
+	fails(t, scan(scanner), coracle.Overloaded)
+	watcher.Exhaust()
+	watch(watcher, 6)
 }
 
 func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {

@@ -32,7 +32,7 @@ type resumable[T any] struct {
 
 	began    *routes
 	stream   receiver[T]
-	address  string    // Of the stream's node.
+	node     *node     // Of the stream.
 	progress *progress // Of the stream's connection.
 	cancel   context.CancelFunc
 	isFirst  bool // The last part was the first of its stream.
@@ -48,7 +48,7 @@ func (r *resumable[T]) close() {
 // abandon closes the stream, and prefers another node for the next one.
 func (r *resumable[T]) abandon() {
 	r.close()
-	r.call.failed = []string{r.address}
+	r.call.failed = []string{r.node.address}
 }
 
 // next returns the next part. Every call must pass a context with the same end.
@@ -56,14 +56,12 @@ func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
 	ctx, end := r.cluster.startSpan(ctx, r.call.span)
 	defer func() { end(err) }()
 	if r.stream != nil {
+		began := instant()
 		if part, err = r.receive(ctx); err == nil {
-			r.isFirst, r.breaks = false, 0
+			r.recordPart()
 			return part, nil
 		}
-		// Thousands of watches may break together, and a node may accept each and then fail it.
-		r.abandon()
-		r.breaks++
-		sleep(ctx, max(pauseAfter(r.breaks), statusError(err, r.address).RetryAfter))
+		r.pauseAfterBreak(ctx, statusError(err, r.node.address), r.progress.findingsSince(began))
 	}
 	limited := ctx
 	if !r.usesDeadline {
@@ -77,6 +75,27 @@ func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
 	})
 	r.call.failed = nil
 	return part, err
+}
+
+// recordPart notes a further part of the open stream.
+func (r *resumable[T]) recordPart() {
+	if r.isFirst, r.breaks = false, 0; r.hasPages {
+		r.cluster.budget.calls.Add(1)
+	}
+	// Parts on a further connection must not hide that the node's own is silent.
+	if r.progress == r.node.progress {
+		r.node.prober.report(answered)
+	}
+}
+
+// pauseAfterBreak abandons a stream that has failed midway, and pays for the next. Thousands of
+// watches may break together, and a node may accept each and then fail it.
+func (r *resumable[T]) pauseAfterBreak(ctx context.Context, e *Error, last findings) {
+	r.abandon()
+	r.breaks++
+	e.isBreak = false // It may have happened long ago, while the reader was idle.
+	pause, _ := r.cluster.pay(ctx, r.breaks, e.addsLoad(r.cluster.reportFailure(ctx, r.node, e, last)))
+	sleep(ctx, max(pause, e.RetryAfter))
 }
 
 // receive waits for the next part of the open stream.
@@ -120,7 +139,8 @@ func (r *resumable[T]) reopen(ctx, limited, attempt context.Context, n *node) (p
 		return part, refusal(Overloaded, "the connection to %s has no room for another stream", n.address)
 	}
 	if err == nil {
-		r.stream, r.address, r.began, r.isFirst = stream, n.address, now, true
+		r.stream, r.node, r.began, r.isFirst = stream, n, now, true
+		r.call.persists = true // To begin again, the caller would have to repeat all parts.
 	} else if streaming.Err() != nil {
 		return part, &Error{Kind: TimedOut, Outcome: Unknown, Message: "no answer from " + n.address + " in time"}
 	}
