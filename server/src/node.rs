@@ -20,7 +20,6 @@ mod change_feed;
 mod data_plane;
 mod memory;
 mod gossip;
-mod keyspace_cleanup;
 mod member;
 mod vitals;
 mod lateness;
@@ -249,7 +248,7 @@ impl Node {
 
     /// Returns the cached shard map. For test harnesses.
     pub fn map(&self) -> Option<Arc<ShardMap>> {
-        self.ctx.member().and_then(|member| member.controller.map.current())
+        self.ctx.member().and_then(|member| member.control.map.current())
     }
 
     /// Stops immediately. Acknowledged writes are safe in the log.
@@ -395,13 +394,13 @@ impl NodeContext {
     /// Activates membership. Installs the client routes first, so that any client that learns of
     /// the node is served.
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
-        let keyspaces = Arc::new(ControllerKeyspaces(member.controller.clone()));
-        let (router, controller) = (member.router.clone(), member.controller.clone());
-        let access = AccessApi { access: self.access.clone(), router, controller };
-        let (router, controller) = (member.router.clone(), member.controller.clone());
-        let backups = BackupApi { router, controller };
-        let (router, controller) = (member.router.clone(), member.controller.clone());
-        let standby = StandbyApi(BackupApi { router, controller });
+        let keyspaces = Arc::new(ControllerKeyspaces(member.control.clone()));
+        let (router, control) = (member.router.clone(), member.control.clone());
+        let access = AccessApi { access: self.access.clone(), router, control };
+        let (router, control) = (member.router.clone(), member.control.clone());
+        let backups = BackupApi { router, control };
+        let (router, control) = (member.router.clone(), member.control.clone());
+        let standby = StandbyApi(BackupApi { router, control });
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));

@@ -1,10 +1,9 @@
 //! Distributes the access policy, the shares of rate limits and the quotas.
 //!
 //! `api` changes the recorded policy. On the controller, `run` starts a `round` every second and
-//! keeps the reports in `state`. Each node applies its part of a round in `update`.
+//! keeps the reports in `state`. Each node's agent applies its part of a round.
 
 mod state;
-mod update;
 mod round;
 mod api;
 mod run;

@@ -1,14 +1,14 @@
 //! Bootstraps a cluster and lets new nodes join it.
 //!
 //! Init has two phases: plan the cluster and adopt its nodes, then form the meta group and write
-//! the first shard map.
+//! the first shard map. It first writes its plan to the data directory, so a rerun after a crash
+//! uses the same cluster id and node ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
-use coracle_proto::reason::Fault;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, FIRST_FENCE, META_SHARD, NodeId, ShardId, ShardMap,
@@ -26,19 +26,19 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::controller::{COMMAND_TIMEOUT, Controller, FORMING_STALL_MAX, RECONCILE_INTERVAL};
-use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
-use super::reply::{conflict, encode};
+use super::interfaces::{
+    COMMAND_TIMEOUT, CommandTarget, IdentityStore, PROBE_TIMEOUT, PeerCommands,
+};
+use crate::agent::RECONCILE_INTERVAL;
+use crate::forming::{FORMING_STALL_MAX, Forming};
+use crate::plane::ControlPlane;
+use crate::reply::refused;
 
 /// Default shard count if a node runs a release up to 0.3. It may write the first records, and
 /// a smaller count would then never rise.
 const OLD_SHARDS_DEFAULT: u32 = 16;
 /// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
-/// Probe timeout. A node that misses it is left out of the new cluster.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Wait for an added node to join. Shorter than the forwarding node's timeout.
-const ADD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between join attempts of a node without a cluster.
 const JOIN_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -64,7 +64,7 @@ pub struct InitOptions {
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
-/// adopts every node. The second phase is [`Controller::bootstrap`].
+/// adopts every node. The second phase is [`ControlPlane::bootstrap`].
 pub fn plan_and_adopt<'a>(
     commands: &'a dyn PeerCommands,
     store: &'a dyn IdentityStore,
@@ -277,7 +277,7 @@ fn refused_adoption(store: &dyn IdentityStore, n: usize, error: String) -> InitE
     InitError::Failed(error)
 }
 
-impl Controller {
+impl ControlPlane {
     /// Runs the second phase of init, on the same node: forms the meta group, writes the first map
     /// and waits for all shards to form. Returns the map and warnings.
     pub fn bootstrap<'a>(
@@ -317,9 +317,9 @@ impl Controller {
         let meta = plan.shards.iter().find(|shard| shard.id == META_SHARD.0);
         let meta =
             meta.ok_or_else(|| InitError::Failed("the plan has no meta group".to_owned()))?;
-        let started = Instant::now();
+        let (started, mut forming) = (Instant::now(), Forming::new(&self.nodes));
         let is_late = || started.elapsed() >= FORMING_STALL_MAX;
-        while let Err(why) = self.form_shard(meta, is_late(), &mut BTreeSet::new()).await {
+        while let Err(why) = forming.form_shard(meta, is_late(), &mut BTreeSet::new()).await {
             wait_to_retry(deadline, &format!("for {why}")).await?;
         }
         Ok(())
@@ -340,77 +340,13 @@ impl Controller {
             let targets = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
             let mut why = "it has no replicas".to_owned();
             for node in targets {
-                match self.send_first_map(node, bytes.clone()).await {
+                match self.nodes.ask(node, Kind::FirstMap(bytes.clone()), COMMAND_TIMEOUT).await {
                     Ok(()) => return Ok(()),
                     Err(refused) => why = refused,
                 }
             }
             wait_to_retry(deadline, &format!("for the meta group: {why}")).await?;
         }
-    }
-
-    async fn send_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
-        if self.identity_store.is_local(to) {
-            return self.handle_first_map(map).await.map_err(|error| error.to_string());
-        }
-        let call =
-            self.commands.command(CommandTarget::Node(to), Kind::FirstMap(map), COMMAND_TIMEOUT);
-        match call.await {
-            Ok(done) if done.error.is_empty() => Ok(()),
-            Ok(done) => Err(done.error),
-            Err(error) => Err(error.why),
-        }
-    }
-}
-
-impl Controller {
-    /// Adds a node that was started without seed addresses. On an empty probe, it asks to
-    /// join ([`join_cluster`]).
-    pub(super) async fn handle_add_node(
-        &self,
-        request: v1::AddNodeRequest,
-    ) -> Result<Bytes, Fault> {
-        let address = request.peer_address;
-        let deadline = Instant::now() + self.host.timing().stretch(ADD_TIMEOUT, 10);
-        let (mut initial_ids, mut is_empty) = (None, true);
-        loop {
-            // While the node there has no cluster, a record with its address may be a dead member's.
-            is_empty = is_empty && self.has_no_cluster(&address).await;
-            let records = self.records.load().await?;
-            let nodes = &records.map.nodes;
-            let before: &BTreeSet<u64> =
-                initial_ids.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());
-            let has_joined = |node: &&v1::Node| {
-                let has_left =
-                    matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned);
-                // The node may advertise a different address than the operator gave.
-                !before.contains(&node.id)
-                    || (node.peer_address == address && !has_left && !is_empty)
-            };
-            if let Some(node) = nodes.iter().filter(has_joined).max_by_key(|node| node.id) {
-                self.publisher.publish(&records.map).await;
-                return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
-            }
-            let (target, probe) = (CommandTarget::Address(address.clone()), peer::Probe::default());
-            let probed = self.commands.command(target, Kind::Probe(probe), PROBE_TIMEOUT).await;
-            if Instant::now() >= deadline {
-                let why = match probed {
-                    Err(why) => format!("no node without a cluster answers at {address}: {why}"),
-                    Ok(_) => format!("the node at {address} did not ask to join: see its log"),
-                };
-                return Err(conflict(why));
-            }
-            tokio::time::sleep(RECONCILE_INTERVAL).await;
-        }
-    }
-
-    /// Returns whether a node without a cluster answers at `address`.
-    async fn has_no_cluster(&self, address: &str) -> bool {
-        let target = CommandTarget::Address(address.to_owned());
-        let asked = self.commands.command(target, Kind::NodeStatus(Bytes::new()), PROBE_TIMEOUT);
-        let done = asked.await.ok().filter(|done| done.error.is_empty());
-        let status = done.and_then(|done| v1::NodeStatusResponse::decode(done.body).ok());
-        status.is_some_and(|status| status.cluster_id.is_empty())
     }
 }
 

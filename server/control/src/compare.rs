@@ -10,7 +10,6 @@
 
 mod record;
 mod verdict;
-mod replica;
 mod round;
 mod marks;
 mod api;
@@ -21,11 +20,9 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::node_backup::Hasher;
-
-/// One node's state of comparisons.
+/// The controller's state of comparisons.
+#[derive(Default)]
 pub(crate) struct Comparisons {
-    hasher: Hasher,
     /// The shards for which operators wait, each with the lowest sequence number that serves them.
     /// They ask repeatedly, so a new controller learns of them again.
     requested: Mutex<BTreeMap<u64, u64>>,
@@ -34,16 +31,4 @@ pub(crate) struct Comparisons {
     has_request: Notify,
     /// Notified when the record changes.
     has_marks: Notify,
-}
-
-impl Comparisons {
-    pub(crate) fn new(hasher: Hasher) -> Comparisons {
-        Comparisons {
-            hasher,
-            requested: Mutex::default(),
-            is_running: AtomicBool::new(false),
-            has_request: Notify::new(),
-            has_marks: Notify::new(),
-        }
-    }
 }

@@ -6,15 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::shard_map::NodeId;
-use coracle_proto::{formats, peer};
+use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::{formats, peer, v1};
 use coracle_raft::host::Host;
 use coracle_raft::testing::host_options;
 use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
+use prost::Message;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
+use crate::controller::Controller;
 use crate::interfaces::{CommandError, CommandTarget, IdentityStore, PeerCommands};
+use crate::nodes::create_command;
+use crate::plane::ControlPlane;
 
 /// The result of a command.
 pub(crate) type Answered = Result<peer::CommandDone, CommandError>;
@@ -75,6 +81,49 @@ impl<T: ScriptedPeers> PeerCommands for T {
 
 pub(crate) fn known_node(node: u64) -> peer::KnownNode {
     peer::KnownNode { node, start_count: 1, ..Default::default() }
+}
+
+/// The control plane of n1, and the controller of its only term.
+pub(crate) struct Leader {
+    pub(crate) plane: ControlPlane,
+    controller: Arc<Controller>,
+}
+
+impl Leader {
+    /// Wraps the control plane of a node that leads the meta group.
+    pub(crate) fn new(plane: ControlPlane) -> Leader {
+        Leader { controller: plane.controller().expect("n1 leads"), plane }
+    }
+
+    /// Creates the meta group, whose only voter is on n1, and records the first map.
+    pub(crate) async fn elect(plane: ControlPlane, map: &v1::ShardMap) -> Leader {
+        let agent = &plane.nodes.local;
+        let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
+        agent.create_replica(create).await.expect("a new replica");
+        let elected = async {
+            // The leader writes the descriptor first, and refuses the map until then.
+            while plane.host.group(META_SHARD).and_then(|meta| meta.descriptor()).is_none() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(Duration::from_secs(30), elected).await.expect("a sole voter elects itself");
+        agent.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
+        Leader::new(plane)
+    }
+
+    /// Runs all loops of the node.
+    pub(crate) async fn run(&self) {
+        let stop = CancellationToken::new();
+        join(self.plane.run_agent(stop.clone()), self.plane.run_supervisor(stop)).await;
+    }
+}
+
+impl std::ops::Deref for Leader {
+    type Target = Controller;
+
+    fn deref(&self) -> &Controller {
+        &self.controller
+    }
 }
 
 /// Starts a host without replicas on an empty disk.

@@ -5,11 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{Node, NodeId};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
+
+/// Timeout of a cluster command. Creating a replica syncs a few files.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a probe of a node without a cluster. One that misses it is left out of init.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Recipient of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,7 +116,7 @@ pub trait IdentityStore: Send + Sync + 'static {
     fn drop_plan(&self);
 }
 
-/// The part of this node's data plane that backups and restores need.
+/// The part of this node's data plane that the control plane needs.
 pub trait DataPlane: Send + Sync + 'static {
     /// Fixes one version on all shards. It is at least `from`, lies above every acknowledged write,
     /// and stays readable in `keyspaces` for a minute, unless that takes too many pins.
@@ -126,6 +131,14 @@ pub trait DataPlane: Send + Sync + 'static {
 
     /// Makes the cached map durable on this node.
     fn store_map(&self) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Deletes all keys of a keyspace, as a client's delete-range does. It resumes from `token`,
+    /// which is empty at first, and keeps that current.
+    fn delete_keys<'a>(
+        &self,
+        keyspace: String,
+        token: &'a mut Bytes,
+    ) -> BoxFuture<'a, Result<(), Fault>>;
 }
 
 /// A version that is fixed on all shards.

@@ -1,12 +1,20 @@
 //! The control plane: bootstraps the cluster, keeps its records, and moves, splits and merges
 //! shards. It never imports the data plane, `request`.
 //!
-//! Every node has a [`Controller`]; the one on the meta group's leader acts for the cluster.
+//! Every node has a [`ControlPlane`], whose parts call each other in one direction:
 //!
-//! 1. `api` validates an operator's request and writes it to the [`records`].
-//! 2. The loops in `reconcile` pass the records and the observed state to `decide` in the planner,
-//!    whose pure functions return the next step.
-//! 3. The loops record that step or send it to a node, where `commands` executes it.
+//! ```text
+//! ControlPlane ─┬─> Api ─────────┐
+//!               ├─> Supervisor ──┴─> Controller ──> Nodes::send ──> Agent, here or on a peer
+//!               └─> Agent
+//! ```
+//!
+//! 1. `plane` forwards an operator's request to the meta group's leader. There, `api` checks it and
+//!    writes it to the [`records`].
+//! 2. That node has a [`Controller`], which `supervisor` makes for each term. Its loops in
+//!    `reconcile` pass the records and the observed state to `decide` in the planner, whose pure
+//!    functions return the next step.
+//! 3. The loops record that step or send it to a node, whose `agent` executes it.
 //!
 //! `backup` drives the uploads, which each node performs in [`node_backup`]. `restore` closes
 //! keyspaces while a client fills them. `access` distributes the policy. Each of the three has a
@@ -24,12 +32,16 @@ mod access_records;
 pub mod recovery;
 mod interfaces;
 mod reply;
-mod nodes;
+mod members;
+mod leadership;
 mod keyspace_settings;
 mod parts;
 mod publisher;
 mod work;
 mod reporter;
+mod agent;
+mod nodes;
+mod forming;
 mod access;
 mod restore;
 mod backup;
@@ -37,11 +49,11 @@ mod controller;
 mod planning;
 mod compare;
 mod standby;
-mod bootstrap;
-mod commands;
-mod api;
 mod reconcile;
-mod scale;
+mod api;
+mod supervisor;
+mod plane;
+mod bootstrap;
 #[cfg(test)]
 mod fake_cluster;
 #[cfg(test)]
@@ -56,5 +68,6 @@ pub use failpoints::{Failpoint, Failpoints};
 pub use interfaces::{
     CommandError, CommandTarget, DataPlane, FixedArc, FixedRing, IdentityStore, PeerCommands,
 };
-pub use parts::ControllerParts;
-pub use scale::SlotReport;
+pub use parts::ControlParts;
+pub use plane::ControlPlane;
+pub use reporter::SlotReport;

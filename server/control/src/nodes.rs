@@ -1,48 +1,145 @@
-//! Finds the members of the cluster and its controller, as far as this node knows them, and runs a
-//! command on one.
+//! Sends a command to the agent of a node, which may be this one.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::shard_map::{META_SHARD, NodeId, NodeState, ShardMap};
-use coracle_raft::host::Host;
-use coracle_raft::raft_status::RaftRole;
-use coracle_server_base::shard_map::MapCache;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use prost::Message;
+use tokio::time::timeout;
 
-use super::interfaces::{CommandTarget, PeerCommands};
+use crate::agent::Agent;
+use crate::interfaces::{
+    COMMAND_TIMEOUT, CommandError, CommandTarget, IdentityStore, PeerCommands,
+};
+use crate::parts::ControlParts;
+use crate::publisher::PUBLISH_TIMEOUT;
+use crate::reply::refused;
 
-/// Lists the nodes that have not left the cluster.
-pub(crate) fn members(map: &ShardMap) -> Vec<NodeId> {
-    let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
-    map.nodes().filter(|node| !has_left(node.state)).map(|node| node.id).collect()
+/// The agents of all nodes.
+pub(crate) struct Nodes {
+    /// This node's agent.
+    pub(crate) local: Agent,
+    /// Transport to the others.
+    pub(crate) commands: Arc<dyn PeerCommands>,
+    identity_store: Arc<dyn IdentityStore>,
+    /// Rounds of upload updates since this node started, whichever controller sent them.
+    pub(crate) upload_rounds: AtomicU64,
 }
 
-/// Lists the nodes that may serve clients. One that has left the cluster forwards their requests
-/// for as long as it runs.
-pub(crate) fn serving_nodes(map: &ShardMap, commands: &dyn PeerCommands) -> Vec<NodeId> {
-    let members = members(map);
-    let nodes = map.nodes().map(|node| node.id);
-    nodes.filter(|id| members.contains(id) || commands.has_contact_with(*id)).collect()
+impl Nodes {
+    pub(crate) fn new(parts: &ControlParts, local: Agent) -> Nodes {
+        let (commands, identity_store) = (parts.commands.clone(), parts.identity_store.clone());
+        Nodes { local, commands, identity_store, upload_rounds: AtomicU64::new(0) }
+    }
+
+    /// Sends a command and waits for the reply. `Err` is a transport failure, not the node's
+    /// refusal.
+    ///
+    /// A timeout would cancel a local command half way, whereas a peer finishes it. So on this node
+    /// it applies only to the commands that may hang.
+    pub(crate) async fn send(
+        &self,
+        node: NodeId,
+        command: Kind,
+        within: Duration,
+    ) -> Result<peer::CommandDone, CommandError> {
+        if !self.identity_store.is_local(node) {
+            return self.commands.command(CommandTarget::Node(node), command, within).await;
+        }
+        let why = match command {
+            Kind::MarkVersion(_) => "its disk is slow",
+            Kind::AwaitMap(_) => "it is still storing the shard map, or serving older writes",
+            Kind::CheckBucket(_) | Kind::BackupCall(_) => "it does not answer",
+            _ => return Ok(self.local.execute(command).await),
+        };
+        let within = self.local.host.timing().stretch(within, 2);
+        let done = timeout(within, self.local.execute(command)).await;
+        Ok(done.unwrap_or_else(|_| refused(why.to_owned())))
+    }
+
+    /// Sends a command and decodes the reply, which `()` ignores. The error is the node's refusal,
+    /// or the failure of the transport.
+    pub(crate) async fn ask<A: Message + Default>(
+        &self,
+        node: NodeId,
+        command: Kind,
+        within: Duration,
+    ) -> Result<A, String> {
+        let done = self.send(node, command, within).await?;
+        if !done.error.is_empty() {
+            return Err(done.error);
+        }
+        A::decode(done.body).map_err(|error| error.to_string())
+    }
+
+    /// Asks a node to create a replica.
+    pub(crate) async fn send_create(
+        &self,
+        node: u64,
+        create: peer::CreateReplica,
+    ) -> Result<(), String> {
+        self.ask(NodeId(node), Kind::Create(create), COMMAND_TIMEOUT).await
+    }
+
+    /// Asks a node to destroy a replica permanently.
+    pub(crate) async fn send_destroy(
+        &self,
+        node: u64,
+        destroy: peer::DestroyReplica,
+    ) -> Result<(), String> {
+        // On a slow disk the deletion continues in the background, so other shards need not wait.
+        self.ask(NodeId(node), Kind::DestroyReplica(destroy), PUBLISH_TIMEOUT).await
+    }
+
+    /// Asks a node to transfer a shard's leadership.
+    pub(crate) async fn send_transfer(
+        &self,
+        node: NodeId,
+        transfer: peer::HandOver,
+    ) -> Result<(), String> {
+        self.ask(node, Kind::HandOver(transfer), COMMAND_TIMEOUT).await
+    }
+
+    /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
+    pub(crate) async fn call_leader(
+        &self,
+        node: NodeId,
+        request: peer::ChangeMembers,
+    ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
+        let reply = self.send(node, Kind::ChangeMembers(request), COMMAND_TIMEOUT).await;
+        let reply = reply.map_err(|error| (error.why, None))?;
+        if !reply.error.is_empty() {
+            let hint = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
+            return Err((reply.error, hint));
+        }
+        v1::GroupStatus::decode(reply.body).map_err(|error| (error.to_string(), None))
+    }
+
+    /// Fetches a replica's status. Returns `None` if its node is starting or times out.
+    pub(crate) async fn probe(
+        &self,
+        shard: u64,
+        replica: v1::Replica,
+        within: Duration,
+    ) -> Option<v1::GroupStatus> {
+        let probe = Kind::Probe(peer::Probe { shard, replica: replica.id, ..Default::default() });
+        let status: v1::GroupStatus = self.ask(NodeId(replica.node), probe, within).await.ok()?;
+        (status.replica == replica.id).then_some(status)
+    }
 }
 
-/// Returns whether this node leads the meta group.
-pub(crate) fn leads_meta(host: &Host) -> bool {
-    host.group(META_SHARD).is_some_and(|group| group.brief_status().state == RaftRole::Leader)
-}
-
-/// Returns the meta group's leader according to the local replica or the cached map.
-pub(crate) fn meta_leader(host: &Host, map: &MapCache) -> Option<NodeId> {
-    let local = host.group(META_SHARD).and_then(|group| group.status().leader);
-    local.or_else(|| map.current()?.shard(META_SHARD)?.leader)
-}
-
-/// Runs a command on another node. The error is its refusal, or the failure of the transport.
-pub(crate) async fn run_on_peer(
-    commands: &dyn PeerCommands,
-    node: NodeId,
-    command: Kind,
-    timeout: Duration,
-) -> Result<(), String> {
-    let done = commands.command(CommandTarget::Node(node), command, timeout).await?;
-    if done.error.is_empty() { Ok(()) } else { Err(done.error) }
+pub(crate) fn create_command(
+    shard: &v1::Shard,
+    replica: &v1::Replica,
+    initialize: bool,
+) -> peer::CreateReplica {
+    peer::CreateReplica {
+        shard: shard.id,
+        replica: replica.id,
+        descriptor: shard.encode_to_vec().into(),
+        initialize,
+    }
 }

@@ -1,4 +1,4 @@
-//! Lists what a node passes to its controller. Each component keeps only the parts that it needs.
+//! Lists what a node passes to its control plane. Each component keeps only what it needs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::interfaces::{IdentityStore, PeerCommands};
 use super::node_backup::Uploader;
 use super::records::Records;
 
-/// Dependencies and settings of a controller.
-pub struct ControllerParts {
+/// Dependencies and settings of a node's control plane.
+pub struct ControlParts {
     /// Creates and hosts replicas.
     pub host: Arc<Host>,
     /// The meta group's records.

@@ -1,7 +1,7 @@
 //! Sends the shard map to the nodes, and tracks which map each has acknowledged. A node that takes
 //! map deltas gets only what has changed since then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
-use super::parts::ControllerParts;
+use super::parts::ControlParts;
 use super::records::Records;
+use crate::interfaces::COMMAND_TIMEOUT;
 
 /// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
 /// must not delay the caller for long.
@@ -30,13 +31,12 @@ pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The body with which a node acknowledges a map. A controller of 0.4.0 sends no deltas without it.
 const TAKES_DELTAS: &[u8] = &[1];
 
-/// The part of a controller that distributes the shard map.
+/// One node's sender of the shard map. It outlasts a term, because the other meta voters relay.
 pub(super) struct Publisher {
     records: Arc<Records>,
     map: Arc<MapCache>,
     commands: Arc<dyn PeerCommands>,
     identity_store: Arc<dyn IdentityStore>,
-    observed: Arc<Mutex<ObservedState>>,
     /// The map that each node last acknowledged.
     acked_maps: Mutex<BTreeMap<u64, AckedMap>>,
 }
@@ -52,13 +52,12 @@ struct AckedMap {
 }
 
 impl Publisher {
-    pub(super) fn new(parts: &ControllerParts, observed: Arc<Mutex<ObservedState>>) -> Publisher {
+    pub(super) fn new(parts: &ControlParts) -> Publisher {
         Publisher {
             records: parts.records.clone(),
             map: parts.map.clone(),
             commands: parts.commands.clone(),
             identity_store: parts.identity_store.clone(),
-            observed,
             acked_maps: Mutex::default(),
         }
     }
@@ -90,8 +89,20 @@ impl Publisher {
         nodes.filter(|(id, start)| acked(id) != Some((*start, map.epoch))).collect()
     }
 
+    /// Sends the map to the nodes that lack it. At most one map is in flight per node, so that a
+    /// distant or hung node gets no duplicates.
+    pub(super) fn push_map<'a>(
+        &'a self,
+        map: &v1::ShardMap,
+        in_flight: &mut BTreeSet<u64>,
+    ) -> Vec<BoxFuture<'a, u64>> {
+        let stale = self.stale_nodes(map).into_iter();
+        let stale = stale.filter(|(node, _)| in_flight.insert(*node)).collect();
+        self.send_map(map, stale, COMMAND_TIMEOUT)
+    }
+
     /// Sends the map to `nodes`. Each future yields its node id, even on failure.
-    pub(super) fn send_map<'a>(
+    fn send_map<'a>(
         &'a self,
         map: &v1::ShardMap,
         nodes: Vec<(u64, u64)>,
@@ -156,7 +167,12 @@ impl Publisher {
 
     /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
     /// for a new keyspace of that name to the deleted one, where they would be lost.
-    pub(super) fn unaware_node(&self, map: &v1::ShardMap, name: &str) -> Option<u64> {
+    pub(super) fn unaware_node(
+        &self,
+        map: &v1::ShardMap,
+        name: &str,
+        observed: &Mutex<ObservedState>,
+    ) -> Option<u64> {
         let may_know_name = |node: u64, start: u64| {
             let acked = self.acked_maps.lock().get(&node).cloned();
             let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
@@ -167,7 +183,7 @@ impl Publisher {
         let is_reachable = |node: u64| {
             // A node that only others reach can still lead shards, and gets new maps late.
             self.commands.has_contact_with(NodeId(node))
-                || self.observed.lock().may_have_contact(node, Instant::now())
+                || observed.lock().may_have_contact(node, Instant::now())
         };
         let mut stale = self.stale_nodes(map).into_iter();
         let unaware =

@@ -41,11 +41,16 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, Fault> {
     Ok(message.encode_to_vec().into())
 }
 
+/// Encodes the body of a reply. That of `()` is empty.
+pub(super) fn encoded(message: impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
 pub(super) fn refused(error: String) -> peer::CommandDone {
     peer::CommandDone { error, ..Default::default() }
 }
 
-pub(super) fn refused_for(reason: Reason, why: &str) -> peer::CommandDone {
+fn refused_for(reason: Reason, why: &str) -> peer::CommandDone {
     let (reason, error) = (reason.as_str().to_owned(), why.to_owned());
     peer::CommandDone { error, reason, ..Default::default() }
 }
@@ -64,7 +69,7 @@ pub(super) fn records_failure(
 }
 
 /// Converts a handler's error to a reply. A transient one redirects the caller to `meta_leader`.
-pub(super) fn fault_reply(fault: Fault, meta_leader: Option<NodeId>) -> peer::CommandDone {
+fn fault_reply(fault: Fault, meta_leader: Option<NodeId>) -> peer::CommandDone {
     if fault.reason.retry() == Retry::Never {
         return refused_for(fault.reason, &fault.message);
     }
@@ -73,6 +78,17 @@ pub(super) fn fault_reply(fault: Fault, meta_leader: Option<NodeId>) -> peer::Co
         ask_node: meta_leader.map_or(0, |node| node.0),
         unknown: fault.reason == Reason::OutcomeUnknown,
         ..Default::default()
+    }
+}
+
+/// Converts a handler's result to a reply.
+pub(super) fn respond(
+    result: Result<Bytes, Fault>,
+    meta_leader: impl FnOnce() -> Option<NodeId>,
+) -> peer::CommandDone {
+    match result {
+        Ok(body) => peer::CommandDone { body, ..Default::default() },
+        Err(fault) => fault_reply(fault, meta_leader()),
     }
 }
 

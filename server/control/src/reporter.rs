@@ -20,11 +20,18 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::interfaces::{IdentityStore, PeerCommands};
-use super::parts::ControllerParts;
-use super::scale::SlotReport;
+use super::parts::ControlParts;
 use super::work::WorkMeter;
 
-/// The part of a controller that describes its own node.
+/// What a node with a slot adds to its reports.
+pub struct SlotReport {
+    /// The setting `node.slot`.
+    pub slot: u32,
+    /// Returns the recent processor use in thousandths of the node's cores, if those are known.
+    pub cpu_permille: Arc<dyn Fn() -> Option<u32> + Send + Sync>,
+}
+
+/// The part of an agent that describes its node.
 pub(crate) struct Reporter {
     host: Arc<Host>,
     map: Arc<MapCache>,
@@ -32,7 +39,7 @@ pub(crate) struct Reporter {
     identity_store: Arc<dyn IdentityStore>,
     loads: Arc<Loads>,
     /// Start time of this node.
-    started: Instant,
+    pub(super) started: Instant,
     disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
     disk_reserve: u64,
     pub(super) slot: OnceLock<SlotReport>,
@@ -41,7 +48,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(parts: &ControllerParts, loads: Arc<Loads>) -> Reporter {
+    pub(crate) fn new(parts: &ControlParts, loads: Arc<Loads>) -> Reporter {
         Reporter {
             host: parts.host.clone(),
             map: parts.map.clone(),

@@ -2,7 +2,7 @@
 //! bucket and imports the data; `standby.proto` gives the order of its calls.
 //!
 //! `follow` and `roles` decide in pure functions, and `record` writes the map and the standby's
-//! record in one batch. `handlers` makes each change effective on the nodes, as restores do.
+//! record in one batch. `handlers` answers the calls, and `confirm` makes each change effective.
 //! `watch` reports a standby that is behind, and retires a primary that has a successor. `gate`
 //! keeps a starting node from serving until then.
 //! `checks` finds out beforehand what would stop a promotion half way.
@@ -14,9 +14,10 @@
 mod record;
 mod follow;
 mod roles;
+mod confirm;
+mod watch;
 mod checks;
 mod handlers;
-mod watch;
 mod gate;
 #[cfg(test)]
 mod tests;

@@ -67,7 +67,7 @@ pub struct BalancerSettings {
     pub split_load: u64,
 }
 
-/// Observed state of the cluster. See [`ObservedState::reset`] for nodes other than the controller.
+/// Observed state of the cluster, during one term of the controller.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedState {
     /// Balancer settings.
@@ -150,12 +150,12 @@ pub fn contact_age(age: Option<Duration>, uptime: Duration) -> Duration {
 }
 
 impl ObservedState {
-    /// Forgets what only the controller observes. The missed nodes stay, because a failure of the
-    /// home is often what makes this node the controller.
-    pub fn reset(&mut self, now: Instant) {
-        let mut missed_at = std::mem::take(&mut self.missed_at);
+    /// Returns what this node's next controller starts with. Only the missed nodes stay, because a
+    /// failure of the home is often what makes this node the controller.
+    pub fn for_next_term(&self, now: Instant) -> ObservedState {
+        let mut missed_at = self.missed_at.clone();
         missed_at.retain(|_, at| now.duration_since(*at) < STEADY_AFTER);
-        *self = ObservedState { missed_at, ..ObservedState::default() };
+        ObservedState { missed_at, ..ObservedState::default() }
     }
 
     /// Notes the nodes that have been silent for a lease, given the time since the last contact with
@@ -643,8 +643,7 @@ mod tests {
             let mut observed = ObservedState::default();
             let silences = (1..).zip(silences_ms.map(Duration::from_millis)).collect();
             observed.note_silences(&silences, &[leader].into(), &[1, 2, 3], SECOND / 2, now);
-            observed.reset(now + wait);
-            observed.is_steady(1, now + wait)
+            observed.for_next_term(now + wait).is_steady(1, now + wait)
         };
         assert!(!is_steady([500, 0, 100], 1, 29 * SECOND));
         assert!(is_steady([500, 0, 100], 1, 30 * SECOND));

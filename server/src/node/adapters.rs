@@ -1,4 +1,4 @@
-//! Implements the traits through which groups, router, controller and services reach the
+//! Implements the traits through which groups, router, control plane and services reach the
 //! transport, the metrics and each other.
 
 use std::ops::RangeInclusive;
@@ -16,7 +16,7 @@ use coracle_raft::network::transport::{
 use coracle_raft::observer::{self, Observer};
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
-use coracle_server_control::{CommandError, CommandTarget, Controller, PeerCommands};
+use coracle_server_control::{CommandError, CommandTarget, ControlPlane, PeerCommands};
 use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::{ForwardError, Forwarder};
@@ -157,14 +157,14 @@ fn forwarded(response: Result<Bytes, TransportError>) -> Result<Bytes, ForwardEr
 
 /// Shard map source that rereads the local meta replica, if there is one. The controller pushes
 /// maps to all nodes anyway.
-pub(super) struct LocalMapSource(pub(super) Arc<Controller>);
+pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>);
 
 impl coracle_server_base::shard_map::MapSource for LocalMapSource {
     fn refresh(&self) -> BoxFuture<'static, ()> {
-        let controller = self.0.clone();
+        let control = self.0.clone();
         async move {
-            if let Some(records) = controller.records.load_local().await
-                && let Err(error) = controller.map.update_from_proto(&records.map)
+            if let Some(records) = control.records.load_local().await
+                && let Err(error) = control.map.update_from_proto(&records.map)
             {
                 tracing::error!(%error, "the stored shard map is invalid");
             }
@@ -249,7 +249,7 @@ impl PeerCommands for CommandsOverTransport {
 }
 
 /// Creates and changes keyspaces through the meta group's leader.
-pub(super) struct ControllerKeyspaces(pub(super) Arc<Controller>);
+pub(super) struct ControllerKeyspaces(pub(super) Arc<ControlPlane>);
 
 impl Keyspaces for ControllerKeyspaces {
     fn create(
@@ -257,9 +257,9 @@ impl Keyspaces for ControllerKeyspaces {
         request: v1::CreateKeyspaceRequest,
         ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
-        let controller = self.0.clone();
+        let control = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.create_keyspace(request, deadline).await }.boxed()
+        async move { control.create_keyspace(request, deadline).await }.boxed()
     }
 
     fn update(
@@ -267,9 +267,9 @@ impl Keyspaces for ControllerKeyspaces {
         request: v1::UpdateKeyspaceRequest,
         ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
-        let controller = self.0.clone();
+        let control = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.update_keyspace(request, deadline).await }.boxed()
+        async move { control.update_keyspace(request, deadline).await }.boxed()
     }
 
     fn delete(
@@ -277,8 +277,8 @@ impl Keyspaces for ControllerKeyspaces {
         request: v1::DeleteKeyspaceRequest,
         ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
-        let controller = self.0.clone();
+        let control = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.delete_keyspace(request, deadline).await }.boxed()
+        async move { control.delete_keyspace(request, deadline).await }.boxed()
     }
 }

@@ -14,7 +14,7 @@ use coracle_server_base::config::Pace;
 use coracle_server_base::metrics::Stage;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
 use coracle_server_control::records::Records;
-use coracle_server_control::{Controller, ControllerParts};
+use coracle_server_control::{ControlParts, ControlPlane};
 use coracle_server_request::admission::Admission;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::queues::Queues;
@@ -36,7 +36,6 @@ use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
 use super::gossip::rollback::LOST_REASON;
-use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
 use super::stored_lease;
@@ -103,7 +102,7 @@ impl Member {
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
         records.set_withheld(ctx.awaits_recovered_map());
-        let controller = Arc::new(Controller::new(ControllerParts {
+        let control = Arc::new(ControlPlane::new(ControlParts {
             host: host.clone(),
             records,
             map: ctx.map.clone(),
@@ -121,21 +120,21 @@ impl Member {
             uploader: uploader.clone(),
             metrics: ctx.metrics.clone(),
         }));
-        controller.hold_requests();
-        super::scale::report_use(ctx, &controller);
-        let router = new_router(ctx, identity.node, &controller, clock);
-        controller.set_data_plane(new_data_plane(ctx, &router));
-        spawn_loops(ctx, &controller, &router);
+        control.hold_requests();
+        super::scale::report_use(ctx, &control);
+        let router = new_router(ctx, identity.node, &control, clock);
+        control.set_data_plane(new_data_plane(ctx, &router));
+        spawn_loops(ctx, &control);
         let catch_up = spawn_catch_up(ctx, &host, &router);
         let feed_peers = FeedPeers::new(router.clone(), parts.config.test.change_log);
         let snapshots = Snapshots::new(feed_peers.clone(), parts.exec.clone());
         let retention = spawn_feed_loops(ctx, &feed_peers);
-        change_feed::connect(&controller, &feed_peers, &retention);
+        change_feed::connect(&control, &feed_peers, &retention);
         Ok(Arc::new(Self {
             identity,
             host,
             log,
-            controller,
+            control,
             uploader,
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
@@ -172,19 +171,12 @@ fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention>
 }
 
 /// Spawns the member's control and maintenance loops.
-fn spawn_loops(ctx: &Arc<NodeContext>, controller: &Arc<Controller>, router: &Arc<Router>) {
+fn spawn_loops(ctx: &Arc<NodeContext>, control: &Arc<ControlPlane>) {
     let parts = &ctx.parts;
-    let (reconciler, stop) = (controller.clone(), ctx.stop.clone());
-    parts.exec.spawn("reconcile", Box::pin(async move { reconciler.reconcile(stop).await }));
-    let (keyspaces, stop) = (controller.clone(), ctx.stop.clone());
-    let keyspace_loop = async move { keyspaces.reconcile_keyspaces(stop).await };
-    parts.exec.spawn("sync keyspaces", Box::pin(keyspace_loop));
-    let cleanup = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
-    parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
-    let (control, stop) = (controller.clone(), ctx.stop.clone());
-    parts.exec.spawn("replicas", Box::pin(async move { control.run_control_loops(stop).await }));
-    let (comparer, stop) = (controller.clone(), ctx.stop.clone());
-    parts.exec.spawn("compare", Box::pin(async move { comparer.run_comparisons(stop).await }));
+    let (plane, stop) = (control.clone(), ctx.stop.clone());
+    parts.exec.spawn("agent", Box::pin(async move { plane.run_agent(stop).await }));
+    let (plane, stop) = (control.clone(), ctx.stop.clone());
+    parts.exec.spawn("controller", Box::pin(async move { plane.run_supervisor(stop).await }));
     let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
     parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
     let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
@@ -284,7 +276,7 @@ fn new_data_plane(ctx: &NodeContext, router: &Arc<Router>) -> Arc<LocalDataPlane
 fn new_router(
     ctx: &Arc<NodeContext>,
     node: NodeId,
-    controller: &Arc<Controller>,
+    control: &Arc<ControlPlane>,
     clock: Arc<LeaderClock>,
 ) -> Arc<Router> {
     let config = &ctx.parts.config;
@@ -292,8 +284,8 @@ fn new_router(
     Router::new(router::RouterParts {
         node,
         map: ctx.map.clone(),
-        source: Arc::new(LocalMapSource(controller.clone())),
-        host: controller.host.clone(),
+        source: Arc::new(LocalMapSource(control.clone())),
+        host: control.host.clone(),
         forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone(), ctx.gossip.clone())),
         clock: clock.clone(),
         gate: ctx.gossip.clone(),
@@ -304,7 +296,7 @@ fn new_router(
             ctx.interrupting.clone(),
         ),
         metrics: ctx.metrics.clone(),
-        loads: controller.loads.clone(),
+        loads: control.loads.clone(),
         slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
         exec: ctx.parts.exec.clone(),
         lease: timing(&ctx.parts).lease(),

@@ -163,7 +163,7 @@ impl NodeContext {
                     && !member.host.groups().is_empty() =>
             {
                 let _guard = self.init_lock.lock().await;
-                member.controller.bootstrap(&plan, &options, deadline).await?
+                member.control.bootstrap(&plan, &options, deadline).await?
             }
             _ => self.init(options, deadline).await?,
         };

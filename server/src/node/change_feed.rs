@@ -8,7 +8,7 @@ use coracle_proto::peer::{ChangesRequest, ChangesResponse, PollRequest, PolledSh
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
 use coracle_proto::shard_map::NodeId;
-use coracle_server_control::{ChangeFeed, Controller, FeedPlace, KeyspaceArc};
+use coracle_server_control::{ChangeFeed, ControlPlane, FeedPlace, KeyspaceArc};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::retention::Retention;
@@ -24,20 +24,20 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets the controller read changes, and lets the node hold those that no delta has yet.
 pub(super) fn connect(
-    controller: &Arc<Controller>,
+    control: &Arc<ControlPlane>,
     peers: &Arc<FeedPeers>,
     retention: &Arc<Retention>,
 ) {
     let feed = LocalFeed { peers: Arc::downgrade(peers), retention: Arc::downgrade(retention) };
-    controller.backup.set_change_feed(Arc::new(feed));
-    let controller = controller.clone();
+    control.set_change_feed(Arc::new(feed));
+    let control = control.clone();
     retention.set_backup_cursor(Arc::new(move || {
-        let controller = controller.clone();
-        async move { controller.backup_cursor().await }.boxed()
+        let control = control.clone();
+        async move { control.backup_cursor().await }.boxed()
     }));
 }
 
-/// Its references are weak, because both hold the controller.
+/// Its references are weak, because both hold the control plane.
 struct LocalFeed {
     peers: Weak<FeedPeers>,
     retention: Weak<Retention>,

@@ -1,9 +1,10 @@
-//! Gives the controller what backups and restores need from the data plane, which it must not
-//! import.
+//! Gives the control plane what it needs from the data plane, which it must not import.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
+use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -12,6 +13,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_control::{DataPlane, FixedArc, FixedRing};
 use coracle_server_request::context::RequestContext;
+use coracle_server_request::delete_range::DeleteRange;
 use coracle_server_request::error::mismatched;
 use coracle_server_request::fix_version::{self, FAN_OUT_MAX};
 use coracle_server_request::router::Router;
@@ -37,7 +39,7 @@ const STOPPING: &str = "the node is stopping";
 
 /// The data plane of this node.
 pub(super) struct LocalDataPlane {
-    /// Weak, because the router holds the controller.
+    /// Weak, because the router holds the control plane.
     pub(super) router: Weak<Router>,
     pub(super) map: Arc<MapCache>,
     pub(super) data_dir: Arc<DataDir>,
@@ -106,6 +108,39 @@ impl DataPlane for LocalDataPlane {
             Err(_) => Err(STOPPING.to_owned()),
         };
         stored.map(result).boxed()
+    }
+
+    fn delete_keys<'a>(
+        &self,
+        keyspace: String,
+        token: &'a mut Bytes,
+    ) -> BoxFuture<'a, Result<(), Fault>> {
+        let router = self.router.upgrade();
+        async move {
+            let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
+            delete_keys(&router, &keyspace, token).await
+        }
+        .boxed()
+    }
+}
+
+/// Deletes all keys of a keyspace, resuming from `token`.
+async fn delete_keys(router: &Arc<Router>, keyspace: &str, token: &mut Bytes) -> Result<(), Fault> {
+    loop {
+        let request = v1::DeleteRangeRequest {
+            keyspace: keyspace.to_owned(),
+            resume_token: token.clone(),
+            ..Default::default()
+        };
+        let mut delete =
+            DeleteRange::begin(router.clone(), request, RequestContext::internal(DEADLINE_MAX))
+                .await?;
+        while let Some(progress) = delete.next_round().await? {
+            *token = progress.resume_token;
+            if progress.done {
+                return Ok(());
+            }
+        }
     }
 }
 

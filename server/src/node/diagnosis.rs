@@ -117,7 +117,8 @@ impl NodeContext {
                 self.vitals.sample();
                 self.vitals.sample_links(&self.transport.slow_links());
                 let mut snapshot = self.local_snapshot();
-                let leads = self.member().is_some_and(|member| member.controller.leads_meta());
+                let leads =
+                    self.member().is_some_and(|member| member.control.controller().is_some());
                 let is_large = snapshot.map.as_ref().is_some_and(coracle_server_control::is_large);
                 // A skipped round leaves the alerts as they are.
                 let is_skipped = leads && is_large && !round.is_multiple_of(LARGE_ROUNDS);
@@ -217,8 +218,8 @@ impl NodeContext {
     /// Asks the controller for operations and balancing. They are unknown without a meta quorum.
     async fn list_operations(&self) -> Option<v1::ListOperationsResponse> {
         let all = elastic::Kind::Operations(Bytes::new());
-        let controller = self.controller().ok()?;
-        controller.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()
+        let control = self.control().ok()?;
+        control.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) fn collect(
         leaderless += i64::from(status.leader.is_none());
         let shard = format!("s{}", group.shard());
         metrics.shard_size_bytes.with([shard.as_str()]).set(group.state_bytes() as i64);
-        let rates = member.controller.loads.rates(group.shard());
+        let rates = member.control.loads.rates(group.shard());
         metrics.shard_reads_per_second.with([shard.as_str()]).set(rates.reads as i64);
         metrics.shard_writes_per_second.with([shard.as_str()]).set(rates.writes as i64);
         for (replica, lag) in group.lags() {
@@ -86,18 +86,19 @@ pub(crate) fn collect(
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));
     metrics.log_size_bytes.set(member.log.stats().bytes_on_disk as i64);
-    let balancing = member.controller.balancer_settings();
+    let controller = member.control.controller();
+    let balancing = controller.as_ref().map(|it| it.balancer_settings()).unwrap_or_default();
     metrics.operations_active.set(balancing.active as i64);
     metrics.balancer_automatic.set(i64::from(balancing.automatic));
     metrics.balancer_split_bytes.set(i64::try_from(balancing.split_bytes).unwrap_or(i64::MAX));
     let load = i64::try_from(balancing.split_load).unwrap_or(i64::MAX);
     metrics.balancer_split_keys_per_second.set(load);
     metrics.nodes_wanted.clear();
-    for scale in member.controller.scales() {
+    for scale in controller.iter().flat_map(|it| it.scales()) {
         metrics.nodes_wanted.with([scale.region.as_str()]).set(i64::from(scale.wanted));
     }
     metrics.issuer_keys_age_seconds.clear();
-    for (issuer, age) in member.controller.access.key_ages() {
+    for (issuer, age) in controller.iter().flat_map(|it| it.access.key_ages()) {
         metrics.issuer_keys_age_seconds.with([issuer]).set(age);
     }
     collect_feed(metrics, member);

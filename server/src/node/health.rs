@@ -237,7 +237,7 @@ impl Probe for NodeHealth {
     fn scale(&self, default_nodes: u32) -> BoxFuture<'_, Result<(u32, u32), String>> {
         Box::pin(async move {
             let member = self.0.member().ok_or("the node is not yet a member of a cluster")?;
-            let scale = member.controller.own_scale(default_nodes).await?;
+            let scale = member.control.own_scale(default_nodes).await?;
             Ok::<_, String>((scale.wanted, scale.target))
         })
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_raft::host::Host;
-use coracle_server_control::Controller;
+use coracle_server_control::ControlPlane;
 use coracle_server_control::node_backup::Uploader;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::queues::Queues;
@@ -24,8 +24,8 @@ pub(crate) struct Member {
     pub(crate) host: Arc<Host>,
     /// Its log.
     pub(crate) log: Log,
-    /// The controller, which completes bootstrap and reconciles the records.
-    pub(crate) controller: Arc<Controller>,
+    /// Its control plane, which has the controller while the node leads the meta group.
+    pub(crate) control: Arc<ControlPlane>,
     /// Uploads its part of base backups.
     pub(crate) uploader: Arc<Uploader>,
     /// The request path.

@@ -12,7 +12,7 @@ use coracle_raft::host::Host;
 use coracle_raft::types::NodeId;
 use coracle_server_base::identity::ClusterId;
 use coracle_server_control as control;
-use coracle_server_control::{Controller, InitError, InitOptions};
+use coracle_server_control::{ControlPlane, InitError, InitOptions};
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -60,11 +60,11 @@ impl Operator for NodeContext {
         let member = tokio::time::timeout_at(deadline, self.wait_for_member()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
-        member.controller.bootstrap(&plan, &options, deadline).await
+        member.control.bootstrap(&plan, &options, deadline).await
     }
 
-    fn controller(&self) -> Result<Arc<Controller>, Fault> {
-        self.member().map(|member| member.controller.clone()).ok_or_else(|| self.not_serving())
+    fn control(&self) -> Result<Arc<ControlPlane>, Fault> {
+        self.member().map(|member| member.control.clone()).ok_or_else(|| self.not_serving())
     }
 
     fn host(&self) -> Result<Arc<Host>, Fault> {
@@ -115,7 +115,7 @@ impl Operator for NodeContext {
                 .map_or(local.start_count, |identity| identity.start_count),
             groups: member
                 .iter()
-                .flat_map(|member| member.controller.replica_statuses(true))
+                .flat_map(|member| member.control.replica_statuses(true))
                 .collect(),
             peers: {
                 let peers = self.transport.status().into_iter();
@@ -136,15 +136,15 @@ impl Operator for NodeContext {
             draining: self.draining.is_cancelled(),
             problems: self.problems(),
             warnings: {
-                let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
-                let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
+                let controller = member.as_ref().and_then(|it| it.control.controller());
+                let issuers = controller.iter().flat_map(|it| it.access.warnings());
+                let backups = controller.iter().flat_map(|it| it.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
-                let own =
-                    own.chain(member.iter().flat_map(|it| super::scale::warnings(&it.controller)));
+                let own = own.chain(controller.iter().flat_map(|it| super::scale::warnings(it)));
                 let own = own.chain(self.distance_warning()).chain(self.at_rest_warnings());
-                let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
+                let differences = member.as_ref().and_then(|it| it.control.difference_warning());
                 let own = own.chain(differences);
-                let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
+                let own = own.chain(controller.as_ref().and_then(|it| it.standby_warning()));
                 let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
                 let waits = member.as_ref().map(|it| it.host.space_waits()).unwrap_or_default();
                 let own = own.chain(space_warning(&waits));

@@ -69,7 +69,7 @@ impl Inbound for PeerHandler {
                     ctx.want_spans(tokio::time::Instant::now(), entry);
                     peer::CommandDone::default()
                 }
-                (Some(member), command) => member.controller.handle_command(command).await,
+                (Some(member), command) => member.control.handle_command(command).await,
                 (None, Kind::Adopt(adopt)) => {
                     let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();
                     peer::CommandDone { error, ..Default::default() }

@@ -209,14 +209,14 @@ impl NodeRecovery {
         };
         self.store(member, stored).await?;
         tracing::warn!(lost = ?plan.proto.lost, "a recovery has shut out the lost nodes");
-        member.controller.records.set_withheld(self.ctx.awaits_recovered_map());
+        member.control.records.set_withheld(self.ctx.awaits_recovered_map());
         self.ctx.stop_replaced_replicas(&member.host).await;
         Ok(())
     }
 
     /// Records the new map if this node leads the meta group. Returns what it waits for.
     async fn record(&self, member: &Member, plan: &Plan) -> Option<String> {
-        let records = &member.controller.records;
+        let records = &member.control.records;
         if self.ctx.map.epoch() < plan.first_epoch() {
             let recorded = records.record_recovery(plan).await.map_err(|error| error.to_string());
             let cache = |map: v1::ShardMap| {
@@ -232,9 +232,9 @@ impl NodeRecovery {
 
     /// Destroys the replaced replicas, which would keep the log from being purged.
     async fn finish(&self, member: &Member, plan: &Plan, stored: v1::StoredRecovery) -> Progress {
-        member.controller.records.set_withheld(false);
+        member.control.records.set_withheld(false);
         // After this phase, the command says that the shards serve.
-        if member.controller.is_hold_pending() {
+        if member.control.is_hold_pending() {
             return Ok(Some("its check whether another cluster has taken over".to_owned()));
         }
         for old in &stored.stopped {
@@ -262,7 +262,7 @@ impl Recoverable for NodeRecovery {
     async fn survey(&self, lost: &[u64]) -> Result<v1::SurveyNodeResponse, Fault> {
         let member = self.ctx.member().ok_or_else(still_starting)?;
         let replicas = self.replicas(&member, lost).await?;
-        let backups = member.controller.records.local_backup_urls().await;
+        let backups = member.control.records.local_backup_urls().await;
         let peers = self.ctx.transport.peers().into_iter().map(|peer| peer.node);
         Ok(v1::SurveyNodeResponse {
             node: member.identity.node.0,

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use coracle_proto::v1;
-use coracle_server_control::{Controller, SlotReport};
+use coracle_server_control::{ControlPlane, Controller, SlotReport};
 use coracle_server_diagnosis::Problem;
 
 use super::context::NodeContext;
 
 /// Adds the node's processor use to its reports, and its slot if it has one.
-pub(super) fn report_use(ctx: &NodeContext, controller: &Controller) {
+pub(super) fn report_use(ctx: &NodeContext, control: &ControlPlane) {
     let vitals = ctx.vitals.clone();
-    controller.report_vitals(Box::new(move || vitals.report()));
+    control.report_vitals(Box::new(move || vitals.report()));
     let node = ctx.parts.config.node.clone();
     let Some(slot) = node.slot else { return };
     let (vitals, fs) = (ctx.vitals.clone(), ctx.parts.fs.clone());
@@ -20,14 +20,14 @@ pub(super) fn report_use(ctx: &NodeContext, controller: &Controller) {
         let used = vitals.report().cpu_millicores.saturating_mul(1_000);
         u32::try_from(used.checked_div(node.available_millicores(&*fs))?).ok()
     });
-    controller.report_slot(SlotReport { slot, cpu_permille });
+    control.report_slot(SlotReport { slot, cpu_permille });
 }
 
 /// Tells the controller whether the latest diagnosis speaks against fewer nodes.
 pub(super) fn note_problems(ctx: &NodeContext, mut found: impl Iterator<Item = Problem>) {
-    if let Some(member) = ctx.member() {
+    if let Some(controller) = ctx.member().and_then(|member| member.control.controller()) {
         let problem = found.find(|problem| delays_shrink(*problem));
-        member.controller.note_problem(problem.map(Problem::name));
+        controller.note_problem(problem.map(Problem::name));
     }
 }
 
@@ -39,7 +39,7 @@ fn delays_shrink(problem: Problem) -> bool {
         && !problem.is_backlog()
 }
 
-/// Returns a warning for each region whose size is stalled. Only the controller has any.
+/// Returns a warning for each region whose size is stalled.
 pub(super) fn warnings(controller: &Controller) -> Vec<v1::NodeProblem> {
     let stalled = controller.scales().into_iter().filter(|scale| scale.stalled);
     let warning = |v1::Scale { region, limit, .. }| v1::NodeProblem {

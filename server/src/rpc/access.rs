@@ -12,7 +12,7 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use coracle_proto::v1::access_service_server::AccessService;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, peer};
-use coracle_server_control::Controller;
+use coracle_server_control::ControlPlane;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{
@@ -30,7 +30,7 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) struct AccessApi {
     pub(crate) access: Arc<Access>,
     pub(crate) router: Arc<Router>,
-    pub(crate) controller: Arc<Controller>,
+    pub(crate) control: Arc<ControlPlane>,
 }
 
 #[tonic::async_trait]
@@ -177,6 +177,6 @@ impl AccessApi {
         let _permit = self.router.admission().admit(request.encoded_len() as u64)?;
         let kind = Some(kind(request.encode_to_vec().into()));
         let call = peer::AccessCall { kind, within_keyspace };
-        self.controller.access_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
+        self.control.access_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
     }
 }

@@ -16,7 +16,7 @@ use coracle_raft::error::GroupError;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
 use coracle_server_base::identity::ClusterId;
-use coracle_server_control::{Controller, InitError, InitOptions};
+use coracle_server_control::{ControlPlane, InitError, InitOptions};
 use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_security::access::{Caller, Need};
 use prost::Message;
@@ -44,7 +44,7 @@ pub(crate) trait Operator: Send + Sync + 'static {
     ) -> Result<(v1::ShardMap, Vec<String>), InitError>;
 
     /// Returns the node's control plane, or why it does not serve yet.
-    fn controller(&self) -> Result<Arc<Controller>, Fault>;
+    fn control(&self) -> Result<Arc<ControlPlane>, Fault>;
 
     /// Returns the node's groups, or why it does not serve yet.
     fn host(&self) -> Result<Arc<Host>, Fault>;
@@ -100,7 +100,7 @@ impl AdminService for Admin {
         request: Request<v1::CompareReplicasRequest>,
     ) -> Result<Response<v1::CompareReplicasResponse>, Status> {
         let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
-        let act = async { self.0.controller()?.compare_replicas(args, deadline).await };
+        let act = async { self.0.control()?.compare_replicas(args, deadline).await };
         administer(&request, Role::Operate, act).await
     }
 
@@ -109,7 +109,7 @@ impl AdminService for Admin {
         request: Request<v1::RebuildReplicaRequest>,
     ) -> Result<Response<v1::RebuildReplicaResponse>, Status> {
         let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
-        let act = async { self.0.controller()?.rebuild_replica(args, deadline).await };
+        let act = async { self.0.control()?.rebuild_replica(args, deadline).await };
         administer(&request, role_for(args.validate_only), act).await
     }
 
@@ -120,8 +120,8 @@ impl AdminService for Admin {
         let args = request.get_ref();
         let act = async {
             coracle_proto::limits::check_learners(args.learners.into())?;
-            let controller = self.0.controller()?;
-            controller.set_read_replicas(args.clone(), Instant::now() + CONTROLLER_TIMEOUT).await
+            let control = self.0.control()?;
+            control.set_read_replicas(args.clone(), Instant::now() + CONTROLLER_TIMEOUT).await
         };
         administer(&request, role_for(args.validate_only), act).await
     }
@@ -241,7 +241,7 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::GetUpgradeRequest>,
     ) -> Result<Response<v1::GetUpgradeResponse>, Status> {
-        administer(&request, Role::Monitor, async { self.0.controller()?.upgrade().await }).await
+        administer(&request, Role::Monitor, async { self.0.control()?.upgrade().await }).await
     }
 
     async fn finalize_upgrade(
@@ -249,7 +249,7 @@ impl AdminService for Admin {
         request: Request<v1::FinalizeUpgradeRequest>,
     ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
         let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
-        let act = async { self.0.controller()?.finalize_upgrade(args, deadline).await };
+        let act = async { self.0.control()?.finalize_upgrade(args, deadline).await };
         administer(&request, Role::Operate, act).await
     }
 
@@ -345,8 +345,8 @@ impl Admin {
     ) -> Result<Response<A>, Status> {
         let act = async {
             let args = kind(request.get_ref().encode_to_vec().into());
-            let controller = self.0.controller()?;
-            controller.admin_request::<A>(args, Instant::now() + CONTROLLER_TIMEOUT).await
+            let control = self.0.control()?;
+            control.admin_request::<A>(args, Instant::now() + CONTROLLER_TIMEOUT).await
         };
         administer(&request, role, act).await
     }

@@ -15,7 +15,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::Keyspace;
 use coracle_proto::v1::backup_service_server::BackupService;
 use coracle_proto::v1::{self, RestoreStep, Role};
-use coracle_server_control::Controller;
+use coracle_server_control::ControlPlane;
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{ALL_KEYSPACES_NAME, Caller, Keys, Need, Rights};
 use prost::Message;
@@ -29,7 +29,7 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The backup service of a node in a cluster.
 pub(crate) struct BackupApi {
     pub(crate) router: Arc<Router>,
-    pub(crate) controller: Arc<Controller>,
+    pub(crate) control: Arc<ControlPlane>,
 }
 
 #[tonic::async_trait]
@@ -168,7 +168,7 @@ impl BackupApi {
     ) -> Result<A, Fault> {
         let _permit = self.router.admission().admit(request.encoded_len() as u64)?;
         let call = BackupCall { kind: Some(kind(request.encode_to_vec().into())), ..call };
-        self.controller.backup_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
+        self.control.backup_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
     }
 }
 

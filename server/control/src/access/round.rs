@@ -10,8 +10,7 @@ use futures_util::future::join_all;
 use prost::Message;
 
 use super::state::AccessControl;
-use crate::interfaces::CommandTarget;
-use crate::nodes::serving_nodes;
+use crate::members::serving_nodes;
 
 /// Timeout of one node's report. A change of the policy waits for two rounds, which must fit the
 /// timeout of a command.
@@ -34,11 +33,12 @@ pub(crate) struct NodeAccess {
 impl AccessControl {
     /// Updates all nodes concurrently, and returns one entry for each.
     pub(crate) async fn access_round(&self, policy: &v1::Policy, ask: &Ask) -> Vec<NodeAccess> {
-        let nodes = self.map.current().map(|map| serving_nodes(&map, &*self.commands));
+        let nodes = self.map.current().map(|map| serving_nodes(&map, &*self.nodes.commands));
         let nodes = nodes.unwrap_or_default();
         let updates = self.access_updates(&nodes, policy, ask);
         let exchange = |(node, update): (NodeId, peer::AccessUpdate)| async move {
-            let decoded = self.send_access_update(node, update).await.and_then(|report| {
+            let report = self.nodes.ask(node, Kind::AccessUpdate(update), REPORT_TIMEOUT).await;
+            let decoded = report.and_then(|report: peer::AccessReport| {
                 let usage = v1::NodeUsage::decode(report.usage.clone());
                 Ok((usage.map_err(|error| error.to_string())?, report))
             });
@@ -57,7 +57,7 @@ impl AccessControl {
     /// own findings.
     pub(super) fn note_access_round(&self, nodes: &[NodeAccess]) {
         let failed = nodes.iter().map(|node| &node.usage).find(|usage| {
-            !usage.error.is_empty() && self.commands.has_contact_with(NodeId(usage.node))
+            !usage.error.is_empty() && self.nodes.commands.has_contact_with(NodeId(usage.node))
         });
         let result = failed.map_or(Ok(()), |it| Err(format!("n{}: {}", it.node, it.error)));
         self.rounds.record("send the access policy and the limits to every node", &result);
@@ -85,21 +85,5 @@ impl AccessControl {
             with_callers: matches!(ask, Ask::Callers),
         };
         nodes.iter().map(update).collect()
-    }
-
-    async fn send_access_update(
-        &self,
-        node: NodeId,
-        update: peer::AccessUpdate,
-    ) -> Result<peer::AccessReport, String> {
-        if self.identity_store.is_local(node) {
-            return self.handle_access_update(update).await;
-        }
-        let (target, command) = (CommandTarget::Node(node), Kind::AccessUpdate(update));
-        let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
-        match done.error.as_str() {
-            "" => peer::AccessReport::decode(done.body).map_err(|error| error.to_string()),
-            _ => Err(done.error),
-        }
     }
 }

@@ -8,12 +8,11 @@ use coracle_server_security::access::change;
 use coracle_server_security::jwt;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use super::round::Ask;
-use super::state::{AccessControl, ObservedAccess, quotas};
-use crate::controller::round_result;
-use crate::nodes::{leads_meta, members, serving_nodes};
+use super::state::{AccessControl, quotas};
+use crate::leadership::round_result;
+use crate::members::serving_nodes;
 
 /// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,30 +30,18 @@ struct Progress {
 }
 
 impl AccessControl {
-    /// Runs rounds and fetches keys while this node is the controller.
-    pub(crate) async fn run(&self, stop: &CancellationToken) {
+    /// Runs rounds and fetches keys.
+    pub(crate) async fn run(&self) {
         // A slow issuer must not delay the rounds.
-        let both = futures_util::future::join(self.run_rounds(), self.refresh_keys());
-        stop.run_until_cancelled(both).await;
+        futures_util::future::join(self.run_rounds(), self.refresh_keys()).await;
     }
 
     async fn run_rounds(&self) {
         let mut progress = Progress::default();
         loop {
             sleep(CHECK_INTERVAL).await;
-            let map = self.map.current();
-            if let Some(map) = &map {
-                // A restarted node has an equal share of each limit, even without a controller.
-                self.access.install(None, members(map).len().max(1));
-            }
-            let Some(map) = map.filter(|_| leads_meta(&self.host)) else {
-                if progress.round.is_some() {
-                    progress = Progress::default();
-                    *self.observed.lock() = ObservedAccess::default();
-                }
-                continue;
-            };
-            let nodes = serving_nodes(&map, &*self.commands);
+            let Some(map) = self.map.current() else { continue };
+            let nodes = serving_nodes(&map, &*self.nodes.commands);
             let is_recent = |(at, known): &(Instant, Vec<NodeId>)| {
                 at.elapsed() < ROUND_INTERVAL && *known == nodes
             };
@@ -120,9 +107,6 @@ impl AccessControl {
     async fn refresh_keys(&self) {
         loop {
             sleep(ROUND_INTERVAL).await;
-            if !leads_meta(&self.host) {
-                continue;
-            }
             let due = {
                 let mut observed = self.observed.lock();
                 let unknown: Vec<_> =

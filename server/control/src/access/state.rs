@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::{peer, v1};
-use coracle_raft::host::Host;
 use coracle_server_base::net::Net;
 use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
@@ -15,33 +14,28 @@ use coracle_server_security::limit;
 use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 
-use crate::interfaces::{IdentityStore, PeerCommands};
-use crate::parts::ControllerParts;
+use crate::nodes::Nodes;
+use crate::parts::ControlParts;
 use crate::records::Records;
 
 /// The part of a controller that distributes the policy.
 pub struct AccessControl {
-    pub(super) host: Arc<Host>,
     pub(super) records: Arc<Records>,
     pub(super) map: Arc<MapCache>,
-    pub(super) commands: Arc<dyn PeerCommands>,
-    pub(super) identity_store: Arc<dyn IdentityStore>,
+    pub(super) nodes: Arc<Nodes>,
     pub(super) access: Arc<Access>,
     pub(super) net: Arc<dyn Net>,
     pub(super) exec: Arc<dyn Exec>,
     pub(super) rounds: Arc<Rounds>,
-    /// Cleared when this node loses meta leadership.
     pub(super) observed: Mutex<ObservedAccess>,
 }
 
 impl AccessControl {
-    pub(crate) fn new(parts: &ControllerParts) -> AccessControl {
+    pub(crate) fn new(parts: &ControlParts, nodes: Arc<Nodes>) -> AccessControl {
         AccessControl {
-            host: parts.host.clone(),
             records: parts.records.clone(),
             map: parts.map.clone(),
-            commands: parts.commands.clone(),
-            identity_store: parts.identity_store.clone(),
+            nodes,
             access: parts.access.clone(),
             net: parts.net.clone(),
             exec: parts.exec.clone(),
@@ -50,22 +44,14 @@ impl AccessControl {
         }
     }
 
-    /// Returns the policy of a new cluster. One that is secured from its start never serves a
-    /// caller without a grant.
-    pub(crate) fn first_policy(&self) -> Option<v1::Policy> {
-        let enforced =
-            v1::Policy { revision: 1, mode: v1::AccessMode::Enforced.into(), ..Default::default() };
-        self.access.protection().requires_tls().then_some(enforced)
-    }
-
-    /// Returns the age of each issuer's keys in seconds, if this node is the controller.
+    /// Returns the age of each issuer's keys in seconds.
     pub fn key_ages(&self) -> Vec<(String, f64)> {
         let ages = self.observed.lock().refresher.ages(tokio::time::Instant::now());
         ages.into_iter().map(|(issuer, age)| (issuer, age.as_secs_f64())).collect()
     }
 
     /// Returns a warning for each issuer whose keys this node failed to fetch, and for each exceeded
-    /// quota. Only the controller has any.
+    /// quota.
     pub fn warnings(&self) -> Vec<v1::NodeProblem> {
         let warning = |(issuer, why)| v1::NodeProblem {
             name: "issuer_unreachable".to_owned(),

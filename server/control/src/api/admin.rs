@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::{layout, v1};
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::outlook::repairs;
@@ -20,51 +20,15 @@ use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
 use coracle_server_planner::placement::truncate_plan;
 use coracle_server_planner::record_set::RecordSet;
-use peer::cluster_command::Kind;
-use peer::elastic::Kind as Asked;
-use prost::Message;
 use tokio::time::Instant;
 use v1::{NodeState, OperationControl, OperationKind, OperationState};
 
-use crate::controller::Controller;
+use crate::api::Api;
 use crate::failpoints::Failpoint;
-use crate::reply::{conflict, decode, encode, invalid, planner_fault, try_again};
+use crate::reply::{conflict, decode, encode, invalid, planner_fault};
 
-impl Controller {
-    /// Sends an operator's request to the controller. Callable on any node.
-    pub async fn admin_request<A: Message + Default>(
-        &self,
-        command: Asked,
-        deadline: Instant,
-    ) -> Result<A, Fault> {
-        let request = self.records.new_request_id();
-        let command = peer::Elastic { kind: Some(command), request };
-        self.call_controller(Kind::Elastic(command), deadline).await
-    }
-
-    pub(crate) async fn handle_admin(&self, command: peer::Elastic) -> Result<Bytes, Fault> {
-        let request = command.request;
-        match command.kind.ok_or_else(|| try_again("request has no kind"))? {
-            Asked::Plan(bytes) => self.handle_plan(bytes).await,
-            Asked::Operations(bytes) => self.handle_operations(bytes).await,
-            Asked::Start(bytes) => self.handle_start(bytes, request).await,
-            Asked::Move(bytes) => self.handle_move(bytes, request).await,
-            Asked::NodeState(bytes) => self.handle_node_state(bytes).await,
-            Asked::Control(bytes) => self.handle_control(bytes, request).await,
-            Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
-            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)?).await,
-            Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
-            Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
-            Asked::GetScale(bytes) => self.handle_get_scale(bytes).await,
-            Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
-            Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,
-            Asked::Split(bytes) => self.handle_split(decode(bytes)?, request).await,
-            Asked::Merge(bytes) => self.handle_merge(decode(bytes)?, request).await,
-            Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)?).await,
-        }
-    }
-
-    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+impl Api<'_> {
+    pub(super) async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
         let mut records = self.records.load().await?;
         let (observed, now) = (self.observed.lock().clone(), Instant::now());
@@ -89,18 +53,18 @@ impl Controller {
         encode(&v1::PlanRebalanceResponse { plan })
     }
 
-    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::ListOperationsRequest = decode(bytes)?;
         let records = self.records.load().await?;
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
         let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
-        let jobs = self.jobs(request.id).await?;
+        let jobs = self.controller.jobs(request.id).await?;
         let observed = self.observed.lock().clone();
         let (is_long, now) = (coracle_server_planner::size::is_large(&records.map), Instant::now());
         let deleting: BTreeSet<u64> = records.leaving.iter().map(|it| it.node).collect();
         let lists_all = request.id == 0;
-        let status = self.run_planner(is_long, move || {
+        let status = self.controller.run_planner(is_long, move || {
             let repairs = lists_all.then(|| repairs(&records, &observed, now));
             (balancer_status(&records, &observed, now), repairs.unwrap_or_default())
         });
@@ -114,7 +78,7 @@ impl Controller {
         })
     }
 
-    async fn handle_start(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_start(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
         let request: v1::StartRebalanceRequest = decode(bytes)?;
         let plan = request.plan.ok_or_else(|| invalid("no plan"))?;
         let now_ms = self.records.now_ms();
@@ -141,7 +105,7 @@ impl Controller {
         encode(&v1::StartRebalanceResponse { operation })
     }
 
-    async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
         let request: v1::MoveReplicaRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
         let shard_bytes = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
@@ -184,11 +148,11 @@ impl Controller {
         encode(&v1::MoveReplicaResponse { operation })
     }
 
-    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetNodeStateRequest = decode(bytes)?;
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let observed = self.observed.lock().clone();
-        let age = self.commands.since_contact(NodeId(request.node));
+        let age = self.nodes.commands.since_contact(NodeId(request.node));
         let is_reachable = age.is_some_and(|age| age < UNREACHABLE_AFTER);
         let mut node = v1::Node::default();
         let mut started = None;
@@ -207,7 +171,11 @@ impl Controller {
         encode(&v1::SetNodeStateResponse { node: Some(node), operation: started })
     }
 
-    async fn handle_control(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_control(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, Fault> {
         let request: v1::ControlOperationRequest = decode(bytes)?;
         let job = self.control_job(&request).await?;
         if job.is_some() {
@@ -219,7 +187,7 @@ impl Controller {
         encode(&v1::ControlOperationResponse { operation, job: None })
     }
 
-    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetBalancingRequest = decode(bytes)?;
         if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
         {
@@ -257,7 +225,7 @@ impl Controller {
         encode(&v1::SetBalancingResponse { balancing })
     }
 
-    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetNodeWeightRequest = decode(bytes)?;
         let weight = request.weight.unwrap_or_default();
         check_weight(&weight)?;
@@ -272,7 +240,7 @@ impl Controller {
         encode(&v1::SetNodeWeightResponse { node })
     }
 
-    async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetRingRequest = decode(bytes)?;
         let observed = self.observed.lock().clone();
         let mut response = v1::SetRingResponse::default();
@@ -317,7 +285,7 @@ impl Controller {
             Ok(true)
         });
         let records = changed.await?;
-        self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
+        self.controller.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
         self.publisher.publish(&records.map).await;
         let operation = records.operations.find(id).cloned();
         operation.ok_or_else(|| Fault::new(Reason::Internal, "the operation is not recorded"))

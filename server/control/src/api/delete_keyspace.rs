@@ -1,42 +1,21 @@
 //! Records the deletion of keyspaces in the shard map.
 //!
 //! Deletion takes two changes. The first renames the keyspace, which frees its name and hides it
-//! from clients. The second removes it once its keys are gone (see `node::keyspace_cleanup`). Ids
-//! are never reused, so a removed keyspace stays unreachable.
+//! from clients. The second removes it once its keys are gone (see `reconcile`). Ids are never
+//! reused, so a removed keyspace stays unreachable.
 
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Keyspace, KeyspaceId};
-use coracle_proto::{peer, v1};
-use coracle_server_planner::record_set::{RecordSet, RecordsError};
-use futures_util::future::BoxFuture;
-use peer::cluster_command::Kind;
-use prost::Message;
-use tokio::time::Instant;
+use coracle_proto::v1;
+use coracle_server_planner::record_set::RecordSet;
 
 use super::keyspaces::unknown_keyspace;
-use crate::controller::Controller;
+use crate::api::Api;
 use crate::records::mark_deleted;
 use crate::reply::decode;
 
-impl Controller {
-    /// Deletes a keyspace through the controller. Callable on any node.
-    pub async fn delete_keyspace(
-        &self,
-        mut request: v1::DeleteKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::Keyspace, Fault> {
-        if request.id == 0 && !request.validate_only {
-            // Without the id, a retried or delayed attempt could delete a new keyspace of the same
-            // name.
-            let lookup = v1::DeleteKeyspaceRequest { validate_only: true, ..request.clone() };
-            let kind = Kind::DeleteKeyspace(Bytes::from(lookup.encode_to_vec()));
-            request.id = self.call_controller::<v1::Keyspace>(kind, deadline).await?.id;
-        }
-        let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
-        self.call_controller(kind, deadline).await
-    }
-
+impl Api<'_> {
     pub(crate) async fn handle_delete_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::DeleteKeyspaceRequest = decode(body)?;
         let mut deleted = v1::Keyspace::default();
@@ -49,24 +28,9 @@ impl Controller {
         });
         let map = changed.await?.map;
         if !request.validate_only {
-            self.restore.end_orphaned_restores().await;
+            self.controller.restore.end_orphaned_restores().await;
         }
         self.keyspace_reply(&map, &deleted, request.validate_only).await
-    }
-
-    /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
-    pub fn forget_keyspace(&self, id: KeyspaceId) -> BoxFuture<'_, Result<(), RecordsError>> {
-        Box::pin(async move {
-            let name = Keyspace::deleted_name(id);
-            let changed = self.records.change(|map, _| {
-                let before = map.keyspaces.len();
-                map.keyspaces.retain(|keyspace| (keyspace.id, &keyspace.name) != (id.0, &name));
-                Ok(map.keyspaces.len() < before)
-            });
-            let records = changed.await?;
-            self.publisher.publish(&records.map).await;
-            Ok(())
-        })
     }
 }
 

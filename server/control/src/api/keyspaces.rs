@@ -1,6 +1,6 @@
 //! Creates and updates keyspaces in the records.
 //!
-//! `reconcile::keyspaces` propagates their settings to the groups.
+//! Each node's agent propagates their settings to the groups.
 //!
 //! Cursors, snapshots and requests name a keyspace without its id. So one that may have the name of
 //! a deleted one refuses the versions and request ids from before its creation.
@@ -11,20 +11,18 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME, ShardMap,
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordSet;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use peer::cluster_command::Kind;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use crate::controller::Controller;
-use crate::keyspace_settings::adopt_settings;
-use crate::nodes::run_on_peer;
-use crate::reply::{decode, encode, invalid, try_again};
+use crate::api::Api;
+use crate::reply::{decode, encode, try_again};
 
 /// Wait for a node to propose changed settings.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -32,27 +30,7 @@ const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// gives the version, so that a shard without a quorum does not prevent the creation.
 const FIX_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Controller {
-    /// Creates a keyspace through the controller. Callable on any node.
-    pub async fn create_keyspace(
-        &self,
-        request: v1::CreateKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::Keyspace, Fault> {
-        let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
-        self.call_controller(kind, deadline).await
-    }
-
-    /// Updates a keyspace's settings through the controller. Callable on any node.
-    pub async fn update_keyspace(
-        &self,
-        request: v1::UpdateKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::Keyspace, Fault> {
-        let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
-        self.call_controller(kind, deadline).await
-    }
-
+impl Api<'_> {
     pub(crate) async fn handle_create_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::CreateKeyspaceRequest = decode(body)?;
         // A client's keys in a new keyspace would block the restore. The cached map may lag.
@@ -95,7 +73,9 @@ impl Controller {
                 return Err(Fault::new(Reason::KeyspaceExists, why));
             }
             // Check the map that this change replaces: a deletion may have been recorded just now.
-            if !validate_only && let Some(node) = self.publisher.unaware_node(map, &request.name) {
+            if !validate_only
+                && let Some(node) = self.publisher.unaware_node(map, &request.name, self.observed)
+            {
                 let why = format!("n{node} has not yet acknowledged a keyspace deletion");
                 return Err(try_again(why));
             }
@@ -105,7 +85,10 @@ impl Controller {
             keyspace.readable_from = fixed.unwrap_or(keyspace.readable_from);
             // A shard may give writes lower versions than this clock, and no feed has those. Deltas
             // take a later revision with `readable_from` for a gap, and start a base.
-            if fixed.is_none() && keyspace.readable_from != 0 && self.backup.writes_deltas() {
+            if fixed.is_none()
+                && keyspace.readable_from != 0
+                && self.controller.backup.writes_deltas()
+            {
                 keyspace.revision += 1;
             }
             ids.next_keyspace += 1;
@@ -124,23 +107,21 @@ impl Controller {
         let records = self.records.load().await.ok()?;
         let exists = records.map.keyspaces.iter().any(|keyspace| keyspace.name == name);
         let may_reuse_name = has_deleted_any(&records.map, records.ids.next_keyspace);
-        if exists || !(may_reuse_name || self.backup.writes_deltas()) {
+        if exists || !(may_reuse_name || self.controller.backup.writes_deltas()) {
             return None;
         }
-        let fixing = self.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);
-        Some(timeout(self.host.timing().stretch(FIX_TIMEOUT, 6), fixing).await.ok()?.ok()?.version)
+        let fixing = self.controller.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);
+        Some(
+            timeout(self.controller.host.timing().stretch(FIX_TIMEOUT, 6), fixing)
+                .await
+                .ok()?
+                .ok()?
+                .version,
+        )
     }
 
     pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::UpdateKeyspaceRequest = decode(body)?;
-        if request.change_log_off == Some(true) && self.is_unguarded_subscribed(&request.name) {
-            let error = format!(
-                "keyspace {} has a subscription, which needs its change log: remove it with \
-                 `coracle subscription rm`, and try again some seconds later",
-                request.name
-            );
-            return Err(invalid(error));
-        }
         let mut updated = v1::Keyspace::default();
         let changed = self.records.change_or_refuse(|RecordSet { map, .. }| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
@@ -170,17 +151,6 @@ impl Controller {
         reply
     }
 
-    /// Returns whether the most recent local replica keeps a keyspace's changes for a subscription,
-    /// while requests may enter through a node of 0.2.0, which reads no subscriptions for them.
-    fn is_unguarded_subscribed(&self, name: &str) -> bool {
-        let map = self.map.current().filter(|map| map.active_version() < formats::FULLER_RECORDS);
-        let id = map.and_then(|map| map.keyspace(name).map(|it| it.id.0));
-        let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
-        let newest = groups.max_by_key(|group| group.clock());
-        let holds = newest.map(|group| group.holds()).unwrap_or_default();
-        holds.iter().any(|hold| Some(hold.keyspace) == id && !hold.is_for_watches())
-    }
-
     /// Publishes the map after a keyspace change, and builds the reply.
     pub(super) async fn keyspace_reply(
         &self,
@@ -198,15 +168,14 @@ impl Controller {
     /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
     /// that. Reconciliation makes up for any failure.
     async fn propagate_settings(&self, map: &v1::ShardMap) {
-        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        let command = Kind::AwaitMap(peer::AwaitMap { map: map.encode_to_vec().into() });
         let mut waits = Vec::new();
         for node in map.nodes.iter().map(|node| NodeId(node.id)) {
-            if self.commands.has_contact_with(node) && !self.identity_store.is_local(node) {
-                let command = Kind::AwaitMap(command.clone());
-                waits.push(run_on_peer(&*self.commands, node, command, PROPAGATE_TIMEOUT));
+            if self.nodes.commands.has_contact_with(node) {
+                waits.push(self.nodes.ask::<()>(node, command.clone(), PROPAGATE_TIMEOUT));
             }
         }
-        join(join_all(waits), adopt_settings(&self.host, &self.map)).await;
+        join_all(waits).await;
     }
 }
 

@@ -5,38 +5,28 @@
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{limits, peer, v1};
+use coracle_proto::{limits, v1};
 use coracle_server_planner::decide::replica_records::{Constraints, plan_learners, to_proto};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::record_set::RecordSet;
-use peer::cluster_command::Kind;
-use prost::Message;
 use tokio::time::Instant;
 
-use crate::controller::Controller;
+use crate::api::Api;
 use crate::reply::{conflict, decode, encode};
 
-impl Controller {
-    /// Sets a zone's read replica count through the controller. Callable on any node.
-    pub async fn set_read_replicas(
-        &self,
-        request: v1::SetReadReplicasRequest,
-        deadline: Instant,
-    ) -> Result<v1::SetReadReplicasResponse, Fault> {
-        let kind = Kind::SetReadReplicas(Bytes::from(request.encode_to_vec()));
-        self.call_controller(kind, deadline).await
-    }
-
+impl Api<'_> {
     pub(crate) async fn handle_set_read_replicas(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetReadReplicasRequest = decode(body)?;
-        if request.learners > 0 && self.map.current().is_some_and(|map| !map.layout().is_empty()) {
+        if request.learners > 0
+            && self.controller.map.current().is_some_and(|map| !map.layout().is_empty())
+        {
             let why = "the ring has a layout: use coracle ring set --read-replicas REGION=N";
             return Err(conflict(why));
         }
         let mut response = v1::SetReadReplicasResponse::default();
         let unreachable = |records: &RecordSet| {
             let nodes = records.map.nodes.iter().filter(|node| {
-                let age = self.commands.since_contact(NodeId(node.id));
+                let age = self.nodes.commands.since_contact(NodeId(node.id));
                 age.is_none_or(|age| age >= UNREACHABLE_AFTER)
             });
             let unreachable = nodes.map(|node| (node.id, Instant::now())).collect();

@@ -9,10 +9,10 @@ use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
 use coracle_server_planner::decide::{auto_split, merge_step, reshape};
 use coracle_server_planner::record_set::RecordSet;
 
-use crate::controller::Controller;
+use crate::api::Api;
 use crate::reply::{conflict, encode, invalid};
 
-impl Controller {
+impl Api<'_> {
     /// Handles a split request.
     pub(crate) async fn handle_split(
         &self,
@@ -24,7 +24,7 @@ impl Controller {
             return encode(&split_retry_reply(&records, operation));
         }
         let shard = find(&records, request.shard)?;
-        let points = self.split_points(&records, shard.id).await;
+        let points = self.controller.split_points(&records, shard.id).await;
         let bytes = points.as_ref().map_or(0, |points| points.bytes);
         let by = match (request.at, request.by()) {
             (Some(_), _) => v1::SplitBy::Unspecified,

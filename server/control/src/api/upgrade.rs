@@ -17,17 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{NodeId, ShardMap};
 use coracle_proto::{formats, peer, v1};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
-use coracle_server_planner::record_set::RecordsError;
-use futures_util::future::{BoxFuture, join_all};
-use prost::Message;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use futures_util::future::join_all;
 
-use crate::controller::Controller;
-use crate::interfaces::CommandTarget;
+use crate::api::Api;
+use crate::nodes::Nodes;
 use crate::reply::{encode, try_again};
 
 /// Timeout of a node's report, which needs no I/O. A node that misses it counts as silent.
@@ -65,41 +61,14 @@ impl Answer {
     }
 }
 
-impl Controller {
-    /// Returns the active version of the cached map, and what each node knows. Callable on any node.
-    pub fn upgrade(&self) -> BoxFuture<'_, Result<v1::GetUpgradeResponse, Fault>> {
-        Box::pin(async move {
-            let map = self.map.current().ok_or(RecordsError::NoMap)?;
-            let answers = self.ask_nodes(&map.to_proto(), 0).await;
-            Ok(summarize(map.active_version(), &answers))
-        })
-    }
-
-    /// Raises the active version through the controller. Callable on any node.
-    pub fn finalize_upgrade(
-        &self,
-        request: v1::FinalizeUpgradeRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<v1::FinalizeUpgradeResponse, Fault>> {
-        Box::pin(async move {
-            // Check here too: a controller that runs an older release cannot say what is wrong.
-            let map = self.map.current().ok_or(RecordsError::NoMap)?;
-            let Some(version) = self.version_to_activate(&map.to_proto(), request.version).await?
-            else {
-                return Ok(v1::FinalizeUpgradeResponse { active_version: map.active_version() });
-            };
-            let request = v1::FinalizeUpgradeRequest { version }.encode_to_vec().into();
-            self.admin_request(peer::elastic::Kind::FinalizeUpgrade(request), deadline).await
-        })
-    }
-
+impl Api<'_> {
     pub(super) async fn handle_finalize(
         &self,
         request: v1::FinalizeUpgradeRequest,
     ) -> Result<Bytes, Fault> {
         let mut map = self.records.load().await?.map;
-        if let Some(version) = self.version_to_activate(&map, request.version).await? {
-            let marked = self.mark_nodes(&map, version).await?;
+        if let Some(version) = version_to_activate(self.nodes, &map, request.version).await? {
+            let marked = mark_nodes(self.nodes, &map, version).await?;
             let changed = self.records.change_or_refuse(|records| {
                 activate(&mut records.map, version, &marked).map_err(try_again)
             });
@@ -110,84 +79,58 @@ impl Controller {
         let active_version = formats::from_wire(map.active_version);
         encode(&v1::FinalizeUpgradeResponse { active_version })
     }
+}
 
-    /// Returns the `requested` version, or for 0 the newest, if it is not active yet. Fails unless
-    /// every node knows it.
-    async fn version_to_activate(
-        &self,
-        map: &v1::ShardMap,
-        requested: u32,
-    ) -> Result<Option<u32>, Fault> {
-        let active = formats::from_wire(map.active_version);
-        let answers = self.ask_nodes(map, 0).await;
-        let version = if requested == 0 { newest_version(active, &answers) } else { requested };
-        if version <= active {
-            return Ok(None);
-        }
-        check_answers(&answers, version, "cannot finalize yet")?;
-        Ok(Some(version))
+/// Returns the active version of `map`, and what each node knows.
+pub(crate) async fn status(nodes: &Nodes, map: &ShardMap) -> v1::GetUpgradeResponse {
+    summarize(map.active_version(), &ask_nodes(nodes, &map.to_proto(), 0).await)
+}
+
+/// Returns the `requested` version, or for 0 the newest, if it is not active yet. Fails unless
+/// every node knows it.
+pub(crate) async fn version_to_activate(
+    nodes: &Nodes,
+    map: &v1::ShardMap,
+    requested: u32,
+) -> Result<Option<u32>, Fault> {
+    let active = formats::from_wire(map.active_version);
+    let answers = ask_nodes(nodes, map, 0).await;
+    let version = if requested == 0 { newest_version(active, &answers) } else { requested };
+    if version <= active {
+        return Ok(None);
     }
+    check_answers(&answers, version, "cannot finalize yet")?;
+    Ok(Some(version))
+}
 
-    /// Has every node mark its directory, and returns their ids.
-    async fn mark_nodes(&self, map: &v1::ShardMap, version: u32) -> Result<BTreeSet<u64>, Fault> {
-        let answers = self.ask_nodes(map, version).await;
-        let what = "finalizing is incomplete, and some nodes may refuse older programs already; \
+/// Has every node mark its directory, and returns their ids.
+async fn mark_nodes(
+    nodes: &Nodes,
+    map: &v1::ShardMap,
+    version: u32,
+) -> Result<BTreeSet<u64>, Fault> {
+    let answers = ask_nodes(nodes, map, version).await;
+    let what = "finalizing is incomplete, and some nodes may refuse older programs already; \
                     repeat it after this";
-        check_answers(&answers, version, what)?;
-        Ok(answers.iter().map(|answer| answer.node).collect())
-    }
+    check_answers(&answers, version, what)?;
+    Ok(answers.iter().map(|answer| answer.node).collect())
+}
 
-    /// Sends a [`peer::MarkVersion`] to the members, and to the nodes that have left but still run,
-    /// because those forward clients' requests.
-    async fn ask_nodes(&self, map: &v1::ShardMap, version: u32) -> Vec<Answer> {
-        let runs = |node: &v1::Node| {
-            self.commands.since_contact(NodeId(node.id)).is_some_and(|age| age < UNREACHABLE_AFTER)
-        };
-        let mut answers = Vec::new();
-        for node in map.nodes.iter().filter(|node| !has_left(node) || runs(node)) {
-            let (node, has_left) = (node.id, has_left(node));
-            answers.push(async move {
-                Answer { node, has_left, report: self.ask_node(NodeId(node), version).await }
-            });
-        }
-        join_all(answers).await
+/// Sends a [`peer::MarkVersion`] to the members, and to the nodes that have left but still run,
+/// because those forward clients' requests.
+async fn ask_nodes(nodes: &Nodes, map: &v1::ShardMap, version: u32) -> Vec<Answer> {
+    let runs = |node: &v1::Node| {
+        nodes.commands.since_contact(NodeId(node.id)).is_some_and(|age| age < UNREACHABLE_AFTER)
+    };
+    let within = if version == 0 { REPORT_TIMEOUT } else { MARK_TIMEOUT };
+    let mut answers = Vec::new();
+    for node in map.nodes.iter().filter(|node| !has_left(node) || runs(node)) {
+        let (node, has_left) = (node.id, has_left(node));
+        let mark = Kind::MarkVersion(peer::MarkVersion { version });
+        let asked = nodes.ask(NodeId(node), mark, within);
+        answers.push(async move { Answer { node, has_left, report: asked.await } });
     }
-
-    async fn ask_node(&self, node: NodeId, version: u32) -> Result<peer::VersionReport, String> {
-        let mark = peer::MarkVersion { version };
-        let within = if version == 0 { REPORT_TIMEOUT } else { MARK_TIMEOUT };
-        if self.identity_store.is_local(node) {
-            let report =
-                timeout(self.host.timing().stretch(within, 2), self.handle_mark_version(mark))
-                    .await;
-            return report.map_err(|_| "its disk is slow".to_owned())?;
-        }
-        let target = CommandTarget::Node(node);
-        let done = self.commands.command(target, Kind::MarkVersion(mark), within).await?;
-        match done.error.as_str() {
-            "" => peer::VersionReport::decode(done.body).map_err(|error| error.to_string()),
-            _ => Err(done.error),
-        }
-    }
-
-    /// Marks this node's directory, and reports its versions.
-    pub(crate) async fn handle_mark_version(
-        &self,
-        mark: peer::MarkVersion,
-    ) -> Result<peer::VersionReport, String> {
-        if mark.version > self.identity_store.marked_version() {
-            let (store, (done, marked)) = (self.identity_store.clone(), oneshot::channel());
-            self.exec.blocking(Box::new(move || {
-                // The controller may have timed out.
-                let _ = done.send(store.mark_version(mark.version));
-            }));
-            marked.await.map_err(|_| "the node is stopping".to_owned())??;
-        }
-        Ok(peer::VersionReport {
-            newest_version: formats::from_wire(self.commands.local_node().newest_version),
-            marked_version: self.identity_store.marked_version(),
-        })
-    }
+    join_all(answers).await
 }
 
 fn has_left(node: &v1::Node) -> bool {

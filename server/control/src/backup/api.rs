@@ -109,9 +109,9 @@ impl BackupControl {
         self.change_backups(|backups| jobs::cancel(backups, id, now_ms)).await
     }
 
-    /// Returns the warnings about scheduled backups and restores, if this node is the controller.
+    /// Returns the warnings about scheduled backups and restores. Without a quorum there are none.
     pub fn warnings(&self) -> Vec<v1::NodeProblem> {
-        if self.confirmed_term().is_none() {
+        if !self.term.is_confirmed(&self.host) {
             return Vec::new();
         }
         let backups = self.with_progress(&self.cached());

@@ -20,7 +20,6 @@ use super::record::{Backups, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
 use super::successor::lost_before;
-use crate::interfaces::CommandTarget;
 use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Timeout for fixing a version: half of the minute for which it stays readable.
@@ -156,14 +155,9 @@ impl BackupControl {
     /// Asks the nodes for their replicas. The observed state lacks how far each has applied.
     async fn fresh_node_reports(&self) -> Result<BTreeMap<u64, peer::NodeReport>, RecordsError> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let local = self.identity_store.identity().map(|(_, node)| node.0);
         let probes = self.reachable_members(&map).into_iter().map(|node| async move {
-            if local == Some(node) {
-                return Some((node, self.reporter.node_report()));
-            }
             let probe = Kind::Probe(peer::Probe { node: true, ..Default::default() });
-            let target = CommandTarget::Node(NodeId(node));
-            let done = self.commands.command(target, probe, PUBLISH_TIMEOUT).await.ok()?;
+            let done = self.nodes.send(NodeId(node), probe, PUBLISH_TIMEOUT).await.ok()?;
             Some((node, peer::NodeReport::decode(done.body).ok()?))
         });
         Ok(join_all(probes).await.into_iter().flatten().collect())

@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout};
 
 use super::attempt::key_name;
 use super::state::{BackupControl, BucketCheck};
-use crate::interfaces::{CommandTarget, PeerCommands};
 use crate::node_backup::Uploader;
+use crate::nodes::Nodes;
 
 /// Time for which one request waits for a check. With the writes that follow, it fits the timeout
 /// of a command. After it, the calling node retries and joins the same check.
@@ -85,7 +85,7 @@ impl BackupControl {
         let (_, local) = self.identity_store.identity().ok_or(RecordsError::NoMap)?;
         let others = self.reachable_members(&map).into_iter().filter(|node| *node != local.0);
         Ok(Check {
-            commands: self.commands.clone(),
+            agents: self.nodes.clone(),
             uploader: self.uploader.clone(),
             nodes: [local.0].into_iter().chain(others).collect(),
             url: url.clone(),
@@ -98,7 +98,7 @@ impl BackupControl {
 
 /// One check. It borrows nothing, so that it can outlast a request.
 struct Check {
-    commands: Arc<dyn PeerCommands>,
+    agents: Arc<Nodes>,
     uploader: Arc<Uploader>,
     /// This node, then the others.
     nodes: Vec<u64>,
@@ -161,22 +161,17 @@ impl Check {
             Some(writer) => request.read = self.probe(writer),
             None => request.write = self.probe(node),
         }
-        let answer = if node == self.nodes[0] {
-            let checked = timeout(NODE_TIMEOUT, self.uploader.check(request)).await;
-            checked.unwrap_or_else(|_| Err("it does not answer".to_owned()))
-        } else {
-            let (target, command) = (CommandTarget::Node(NodeId(node)), Kind::CheckBucket(request));
-            match self.commands.command(target, command, NODE_TIMEOUT).await {
-                Ok(done) if done.error.is_empty() => {
-                    peer::BucketChecked::decode(done.body).map_err(|error| error.to_string())
-                }
-                Ok(done) => Err(done.error),
-                Err(error) if error.was_sent => {
-                    let message = format!("n{node} did not finish checking {}: {error}", self.url);
-                    return Err(Fault::new(Reason::NoQuorum, message));
-                }
-                Err(_) => return Ok(None),
+        let sent = self.agents.send(NodeId(node), Kind::CheckBucket(request), NODE_TIMEOUT);
+        let answer = match sent.await {
+            Ok(done) if done.error.is_empty() => {
+                peer::BucketChecked::decode(done.body).map_err(|error| error.to_string())
             }
+            Ok(done) => Err(done.error),
+            Err(error) if error.was_sent => {
+                let message = format!("n{node} did not finish checking {}: {error}", self.url);
+                return Err(Fault::new(Reason::NoQuorum, message));
+            }
+            Err(_) => return Ok(None),
         };
         answer.map(Some).map_err(|why| refusal(&self.url, node, writer, &why))
     }

@@ -27,14 +27,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain;
 use super::feed::{ChangeFeed, KeyspaceArc};
-use super::jobs::{same_backup, shortened};
+use super::jobs::same_backup;
 use super::piece::Piece;
 use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
 use super::rival::{self, Cursors, LOOK_WAIT};
 use super::settings::holds_user_data;
 use super::state::BackupControl;
-use crate::nodes::members;
+use crate::members::members;
 
 /// Interval between rounds. With a round's own duration, it bounds the writes that a backup lacks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -261,18 +261,6 @@ impl BackupControl {
         Ok((next, selection, all))
     }
 
-    /// Refuses to write in plain text to a backup that is encrypted.
-    pub(super) fn check_key(&self, entry: &Entry) -> Result<(), String> {
-        if entry.encrypted && self.uploader.keys().is_empty() {
-            return Err(
-                "the backup is encrypted, but the controller has no key: give backup.keys \
-                        the same first key on every node"
-                    .to_owned(),
-            );
-        }
-        Ok(())
-    }
-
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.
     async fn check_destination(&self, entry: &Entry, to: &Destination) -> Result<(), Fault> {
         let unusable = |why: String| Fault::new(Reason::BucketUnusable, why);
@@ -381,14 +369,6 @@ impl BackupControl {
             sleep(RETRY_PAUSE).await;
             // A folder may have failed because its mount is gone.
             self.check_destination(entry, to).await?;
-        }
-    }
-
-    /// Shows why the deltas stand still, and logs it once.
-    pub(super) fn note_delta_error(&self, entry: &Entry, why: &str) {
-        let name = &entry.settings.name;
-        if self.delta_errors.lock().insert(name.clone(), shortened(why.to_owned())).is_none() {
-            tracing::warn!(backup = name, why, "failed to write a delta; trying again");
         }
     }
 }

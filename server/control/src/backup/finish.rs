@@ -23,7 +23,7 @@ use super::jobs::{self, Failure, same_backup};
 use super::record::{Backups, Entry};
 use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
-use crate::nodes::members;
+use crate::members::members;
 use crate::records::Records;
 
 /// First and longest pause after a failed put of a manifest. It doubles in between.
@@ -256,11 +256,6 @@ impl BackupControl {
     ) -> Result<Option<u64>, String> {
         let bucket = self.open_bucket(entry)?;
         catalog::verified_ms(&*bucket, cluster_id).await.map_err(|error| error.to_string())
-    }
-
-    pub(super) fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
-        let opened = self.uploader.open(&entry.job.url);
-        opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
     }
 }
 

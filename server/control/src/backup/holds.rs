@@ -5,21 +5,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use coracle_proto::peer;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
 use prost::Message;
-use tokio::time::timeout;
 
 use super::record::Entry;
 use super::settings::holds_user_data;
 use super::state::BackupControl;
-use crate::nodes::run_on_peer;
 
 /// Time for a node to update its holds. It outlasts an election.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,14 +29,6 @@ impl BackupControl {
         Ok(peer::BackupCursor { version })
     }
 
-    /// Applies the controller's map, and updates the holds of the shards that this node leads.
-    pub(crate) async fn renew_holds(&self, map: Bytes) -> Result<(), Fault> {
-        let invalid = |why: String| Fault::new(Reason::Internal, format!("not a shard map: {why}"));
-        let map = v1::ShardMap::decode(map).map_err(|error| invalid(error.to_string()))?;
-        self.map.update_from_proto(&map).map_err(|error| invalid(error.to_string()))?;
-        self.started_feed()?.renew_holds().await
-    }
-
     /// Waits until the reachable nodes have updated their holds. One that fails does so when it
     /// next asks, and a change that is dropped before then shows as a gap.
     pub(super) async fn renew_holds_on_nodes(&self) -> Result<(), Fault> {
@@ -49,26 +38,17 @@ impl BackupControl {
         let selected = recorded.keyspaces.iter().filter(|it| holds_user_data(it));
         let logged: Vec<u32> = selected.filter(|it| !it.change_log_off).map(|it| it.id).collect();
         self.started_feed()?.changed(logged, 0).await?;
-        let encoded = Bytes::from(recorded.encode_to_vec());
+        let kind = Some(peer::backup_call::Kind::RenewHolds(recorded.encode_to_vec().into()));
+        let command = Kind::BackupCall(peer::BackupCall { kind, ..Default::default() });
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         let mut renewals = Vec::new();
         for node in self.reachable_members(&map) {
-            renewals.push(self.renew_holds_on(NodeId(node), encoded.clone()));
+            renewals.push(self.nodes.ask::<()>(NodeId(node), command.clone(), RENEW_TIMEOUT));
         }
         for why in join_all(renewals).await.into_iter().filter_map(Result::err) {
             tracing::info!(why, "a node has not yet set the holds of a continuous backup");
         }
         Ok(())
-    }
-
-    async fn renew_holds_on(&self, node: NodeId, map: Bytes) -> Result<(), String> {
-        if self.identity_store.is_local(node) {
-            let renewed = timeout(RENEW_TIMEOUT, self.renew_holds(map)).await;
-            return renewed.map_err(|error| error.to_string())?.map_err(|fault| fault.message);
-        }
-        let kind = Some(peer::backup_call::Kind::RenewHolds(map));
-        let command = Kind::BackupCall(peer::BackupCall { kind, ..Default::default() });
-        run_on_peer(&*self.commands, node, command, RENEW_TIMEOUT).await
     }
 }
 

@@ -13,7 +13,6 @@ use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{NodeId, ShardMap};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
-use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, PAUSE_MAX, Reports, Step};
@@ -22,8 +21,7 @@ use super::plan::check_not_deleted;
 use super::record::{AttemptId, Backups, Entry};
 use super::state::BackupControl;
 use super::store::{planned_keyspaces, put_arc};
-use crate::interfaces::CommandTarget;
-use crate::nodes::{members, serving_nodes};
+use crate::members::{members, serving_nodes};
 
 /// Timeout of one node's report, which it builds from memory.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -42,11 +40,11 @@ struct UploadRounds {
 
 impl BackupControl {
     /// Runs a round after each change of the record, and after each pause.
-    pub(super) async fn run_upload_rounds(&self, term: u64) {
+    pub(super) async fn run_upload_rounds(&self) {
         let (mut rounds, mut changes) = (UploadRounds::default(), self.record.subscribe());
         loop {
             let backups = changes.borrow_and_update().clone();
-            let pause = self.upload_round(term, &backups, &mut rounds).await;
+            let pause = self.upload_round(&backups, &mut rounds).await;
             let pause = pause.unwrap_or_else(|fault| {
                 tracing::info!(%fault, "failed to read the plan of a base");
                 PAUSE_MAX
@@ -58,7 +56,6 @@ impl BackupControl {
     /// Runs one round, and returns the pause before the next.
     async fn upload_round(
         &self,
-        term: u64,
         backups: &Backups,
         rounds: &mut UploadRounds,
     ) -> Result<Duration, Fault> {
@@ -68,10 +65,10 @@ impl BackupControl {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         // An update that lacks a running attempt would end its uploads, so all must be loaded.
         self.load_attempts(backups, map.cluster_id(), &mut rounds.attempts).await?;
-        if self.confirmed_term() != Some(term) {
+        if !self.term.is_confirmed(&self.host) {
             return Ok(PAUSE_MAX);
         }
-        let reports = self.send_upload_updates(term, &map, backups, rounds).await;
+        let reports = self.send_upload_updates(&map, backups, rounds).await;
         let (now, mut pause) = (Instant::now(), PAUSE_MAX);
         for (id, attempt) in &mut rounds.attempts {
             let Some(entry) = backups.of_attempt(*id) else { continue };
@@ -117,18 +114,19 @@ impl BackupControl {
     /// Updates the nodes that have uploads, or may still have ended ones.
     async fn send_upload_updates(
         &self,
-        term: u64,
         map: &ShardMap,
         backups: &Backups,
         rounds: &mut UploadRounds,
     ) -> Reports {
-        let known = self.commands.known_nodes().into_iter();
+        let known = self.nodes.commands.known_nodes().into_iter();
         let starts: BTreeMap<u64, u64> = known.map(|it| (it.node, it.start_count)).collect();
         let start = |node: u64| starts.get(&node).copied().unwrap_or(0);
         rounds.idle.retain(|node, then| map.node(NodeId(*node)).is_some() && *then == start(*node));
         let mut uploads = BTreeMap::<u64, Vec<peer::Upload>>::new();
-        for NodeId(node) in serving_nodes(map, &*self.commands) {
-            if !rounds.idle.contains_key(&node) && self.commands.has_contact_with(NodeId(node)) {
+        for NodeId(node) in serving_nodes(map, &*self.nodes.commands) {
+            if !rounds.idle.contains_key(&node)
+                && self.nodes.commands.has_contact_with(NodeId(node))
+            {
                 uploads.insert(node, Vec::new());
             }
         }
@@ -139,12 +137,13 @@ impl BackupControl {
                 uploads.entry(node).or_default().extend(of_node);
             }
         }
-        let round = self.rounds.fetch_add(1, Ordering::Relaxed);
-        let sequence = (self.commands.local_node().start_count << ROUND_BITS) + round;
+        let round = self.nodes.upload_rounds.fetch_add(1, Ordering::Relaxed);
+        let sequence = (self.nodes.commands.local_node().start_count << ROUND_BITS) + round;
         let exchanges = uploads.into_iter().map(|(node, uploads)| async move {
             let is_empty = uploads.is_empty();
-            let update = peer::UploadUpdate { term, sequence, uploads };
-            (node, is_empty, self.send_upload_update(node, update).await)
+            let update = peer::UploadUpdate { term: self.term.number, sequence, uploads };
+            let asked = self.nodes.ask(NodeId(node), Kind::UploadUpdate(update), REPORT_TIMEOUT);
+            (node, is_empty, asked.await)
         });
         let mut reports = Reports::new();
         for (node, is_empty, report) in join_all(exchanges).await {
@@ -154,22 +153,6 @@ impl BackupControl {
             reports.insert(node, report);
         }
         reports
-    }
-
-    async fn send_upload_update(
-        &self,
-        node: u64,
-        update: peer::UploadUpdate,
-    ) -> Result<peer::UploadReport, String> {
-        if self.identity_store.is_local(NodeId(node)) {
-            return Ok(self.uploader.update(update));
-        }
-        let (target, command) = (CommandTarget::Node(NodeId(node)), Kind::UploadUpdate(update));
-        let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
-        match done.error.is_empty() {
-            true => peer::UploadReport::decode(done.body).map_err(|error| error.to_string()),
-            false => Err(done.error),
-        }
     }
 
     async fn take_upload_step(
@@ -212,7 +195,8 @@ impl BackupControl {
 
     /// Lists the nodes that have not left the cluster and are in contact with this one.
     pub(super) fn reachable_members(&self, map: &ShardMap) -> Vec<u64> {
-        let nodes = members(map).into_iter().filter(|node| self.commands.has_contact_with(*node));
+        let nodes =
+            members(map).into_iter().filter(|node| self.nodes.commands.has_contact_with(*node));
         nodes.map(|node| node.0).collect()
     }
 }

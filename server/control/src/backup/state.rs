@@ -1,10 +1,10 @@
-//! Holds the controller's in-memory state for backups.
+//! Holds the controller's in-memory state for backups, and what all their work needs.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use coracle_proto::reason::{Fault, Reason};
+use coracle_backup::Bucket;
+use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 use coracle_raft::host::Host;
 use coracle_server_base::metrics::Metrics;
@@ -16,28 +16,26 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::feed::ChangeFeed;
-use super::record::Backups;
-use crate::interfaces::{DataPlane, IdentityStore, PeerCommands};
+use super::jobs::shortened;
+use super::record::{Backups, Entry};
+use crate::interfaces::{DataPlane, IdentityStore};
+use crate::leadership::Term;
 use crate::node_backup::Uploader;
-use crate::parts::ControllerParts;
+use crate::nodes::Nodes;
+use crate::parts::ControlParts;
 use crate::records::Records;
-use crate::reporter::Reporter;
 
 /// The part of a controller that runs backups.
 pub struct BackupControl {
+    pub(super) term: Term,
     pub(super) host: Arc<Host>,
     pub(super) records: Arc<Records>,
     pub(super) map: Arc<MapCache>,
-    pub(super) commands: Arc<dyn PeerCommands>,
+    pub(super) nodes: Arc<Nodes>,
     pub(super) identity_store: Arc<dyn IdentityStore>,
     pub(super) exec: Arc<dyn Exec>,
     pub(super) uploader: Arc<Uploader>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) reporter: Arc<Reporter>,
-    /// Empty while the node is still starting.
-    pub(super) data_plane: OnceLock<Arc<dyn DataPlane>>,
-    /// Empty while the node is still starting.
-    pub(super) feed: OnceLock<Arc<dyn ChangeFeed>>,
     /// Why the latest delta or the due marker failed, by the backup's name.
     pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
     /// The cluster that has taken over, once a backup's work has met its marker.
@@ -56,25 +54,21 @@ pub struct BackupControl {
     pub(super) listed: watch::Sender<()>,
     /// Running checks of buckets, by URL and request id.
     pub(super) checks: Mutex<BTreeMap<(String, u64), BucketCheck>>,
-    /// Rounds of upload updates since this node started.
-    pub(super) rounds: AtomicU64,
 }
 
 impl BackupControl {
-    /// Creates it for a node that has read no record yet.
-    pub(crate) fn new(parts: &ControllerParts, reporter: Arc<Reporter>) -> BackupControl {
+    /// Creates it for a controller that has read no record yet.
+    pub(crate) fn new(parts: &ControlParts, nodes: Arc<Nodes>, term: Term) -> BackupControl {
         BackupControl {
+            term,
             host: parts.host.clone(),
             records: parts.records.clone(),
             map: parts.map.clone(),
-            commands: parts.commands.clone(),
+            nodes,
             identity_store: parts.identity_store.clone(),
             exec: parts.exec.clone(),
             uploader: parts.uploader.clone(),
             metrics: parts.metrics.clone(),
-            reporter,
-            data_plane: OnceLock::new(),
-            feed: OnceLock::new(),
             delta_errors: Mutex::default(),
             met_successor: Mutex::default(),
             record: watch::Sender::new(Arc::default()),
@@ -84,25 +78,15 @@ impl BackupControl {
             restores: Mutex::default(),
             listed: watch::Sender::new(()),
             checks: Mutex::default(),
-            rounds: AtomicU64::new(0),
         }
     }
 
-    pub(crate) fn set_data_plane(&self, data_plane: Arc<dyn DataPlane>) {
-        self.data_plane.get_or_init(|| data_plane);
-    }
-
-    /// Connects the change feed, which is built after the controller. Later calls have no effect.
-    pub fn set_change_feed(&self, feed: Arc<dyn ChangeFeed>) {
-        self.feed.get_or_init(|| feed);
-    }
-
     pub(super) fn started_data_plane(&self) -> Result<&Arc<dyn DataPlane>, Fault> {
-        self.data_plane.get().ok_or_else(still_starting)
+        self.nodes.local.data_plane()
     }
 
     pub(super) fn started_feed(&self) -> Result<&Arc<dyn ChangeFeed>, Fault> {
-        self.feed.get().ok_or_else(still_starting)
+        self.nodes.local.feed()
     }
 
     /// Returns whether the newest record that this controller has read has a continuous backup.
@@ -114,10 +98,31 @@ impl BackupControl {
     pub(super) fn cached(&self) -> Arc<Backups> {
         self.record.borrow().clone()
     }
-}
 
-fn still_starting() -> Fault {
-    Fault::new(Reason::NotInitialized, "the node is still starting")
+    pub(super) fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
+        let opened = self.uploader.open(&entry.job.url);
+        opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
+    }
+
+    /// Refuses to write in plain text to a backup that is encrypted.
+    pub(super) fn check_key(&self, entry: &Entry) -> Result<(), String> {
+        if entry.encrypted && self.uploader.keys().is_empty() {
+            return Err(
+                "the backup is encrypted, but the controller has no key: give backup.keys \
+                        the same first key on every node"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Shows why the deltas stand still, and logs it once.
+    pub(super) fn note_delta_error(&self, entry: &Entry, why: &str) {
+        let name = &entry.settings.name;
+        if self.delta_errors.lock().insert(name.clone(), shortened(why.to_owned())).is_none() {
+            tracing::warn!(backup = name, why, "failed to write a delta; trying again");
+        }
+    }
 }
 
 /// What the nodes report about the arcs of a base that are not recorded as complete.

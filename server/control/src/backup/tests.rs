@@ -18,10 +18,9 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{self, OperationState};
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use crate::backup::record::{AttemptId, Backups};
-use crate::controller::Controller;
+use crate::controller::Leader;
 use crate::records::{RESTORES, put};
 use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, next_controller, start};
 
@@ -29,34 +28,33 @@ fn single() -> v1::BackupSettings {
     v1::BackupSettings { name: "main".to_owned(), url: ALLOWED.to_owned(), ..Default::default() }
 }
 
-async fn create(controller: &Controller, settings: v1::BackupSettings) -> Result<v1::Job, Fault> {
+async fn create(controller: &Leader, settings: v1::BackupSettings) -> Result<v1::Job, Fault> {
     let request = v1::CreateBackupRequest { settings: Some(settings), ..Default::default() };
     Ok(controller.backup.create_backup(request).await?.backup.unwrap().latest.unwrap())
 }
 
 /// Runs the loops until `reached` holds, then drops them like a crash.
-async fn run_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
+async fn run_until(controller: &Leader, reached: impl AsyncFn() -> bool) {
     let wait = async {
         while !reached().await {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    let stop = CancellationToken::new();
     tokio::select! {
-        () = controller.backup.run(&stop) => panic!("the loop never ends"),
+        () = controller.backup.run() => panic!("the loop never ends"),
         waited = timeout(TIMEOUT, wait) => waited.expect("the condition holds in time"),
     }
 }
 
-async fn backup(controller: &Controller) -> v1::Backup {
+async fn backup(controller: &Leader) -> v1::Backup {
     controller.backup.list_backups().await.unwrap().backups.remove(0)
 }
 
-async fn latest(controller: &Controller) -> v1::Job {
+async fn latest(controller: &Leader) -> v1::Job {
     backup(controller).await.latest.unwrap()
 }
 
-async fn complete(controller: &Controller) -> v1::Job {
+async fn complete(controller: &Leader) -> v1::Job {
     run_until(controller, async || backup(controller).await.complete.is_some()).await;
     backup(controller).await.complete.unwrap()
 }
@@ -178,8 +176,7 @@ async fn an_unusable_bucket_records_nothing_and_an_idle_cluster_sends_nothing() 
     assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::BucketUnusable);
     let end = v1::EndBackupRequest { name: "main".to_owned() };
     assert_eq!(controller.backup.end_backup(end).await.unwrap().backup, None);
-    let stop = CancellationToken::new();
-    let run = timeout(Duration::from_millis(700), controller.backup.run(&stop));
+    let run = timeout(Duration::from_millis(700), controller.backup.run());
     run.await.expect_err("the loop never ends");
     assert!(nodes.uploads.lock().is_empty() && controller.backup.cached().version == 0);
 }
@@ -228,7 +225,7 @@ async fn the_files_of_a_failed_attempt_go_before_a_base_is_complete() {
 }
 
 /// Makes a base, and waits for the pruning that follows it. Returns the base's version.
-async fn back_up_and_prune(controller: &Controller) -> u64 {
+async fn back_up_and_prune(controller: &Leader) -> u64 {
     create(controller, v1::BackupSettings { keep_ms: 1, ..single() }).await.unwrap();
     let is_pruned = async || {
         let backups = controller.backup.load_backups().await.unwrap();
@@ -240,7 +237,7 @@ async fn back_up_and_prune(controller: &Controller) -> u64 {
 }
 
 /// Records a restore in place as the only one.
-async fn record_restore(controller: &Controller, version: u64, state: OperationState) {
+async fn record_restore(controller: &Leader, version: u64, state: OperationState) {
     let (kind, state) = (v1::JobKind::RestoreInPlace.into(), state.into());
     let job = v1::Job { id: 900, kind, state, version, ..Default::default() };
     let restore = peer::RestoreRecord { job: job.encode_to_vec().into(), ..Default::default() };

@@ -1,5 +1,4 @@
-//! Passes operators' requests for comparisons and rebuilds to the controller and answers them
-//! there. Also dispatches the controller's steps on each node.
+//! Checks and answers operators' requests for comparisons and rebuilds.
 
 use std::sync::atomic::Ordering;
 
@@ -13,59 +12,15 @@ use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::is_voter;
 use futures_util::future::join_all;
 use prost::Message;
-use tokio::time::Instant;
 
 use super::record::{self, Record};
-use crate::controller::Controller;
-use crate::reply::{decode, encode, refused};
+use crate::api::Api;
+use crate::reply::{decode, encode};
 
-impl Controller {
-    /// Asks the controller for a comparison, or for its result. Callable on any node.
-    pub async fn compare_replicas(
-        &self,
-        request: v1::CompareReplicasRequest,
-        deadline: Instant,
-    ) -> Result<v1::CompareReplicasResponse, Fault> {
-        self.call_step(Step::Request(request.encode_to_vec().into()), deadline).await
-    }
-
-    /// Asks the controller to replace a replica. Callable on any node.
-    pub async fn rebuild_replica(
-        &self,
-        request: v1::RebuildReplicaRequest,
-        deadline: Instant,
-    ) -> Result<v1::RebuildReplicaResponse, Fault> {
-        self.call_step(Step::Rebuild(request.encode_to_vec().into()), deadline).await
-    }
-
-    async fn call_step<A: Message + Default>(
-        &self,
-        step: Step,
-        deadline: Instant,
-    ) -> Result<A, Fault> {
-        self.call_controller(Kind::Compare(peer::Compare { kind: Some(step) }), deadline).await
-    }
-
-    /// Runs one step on this node.
-    pub(crate) async fn handle_compare(&self, command: peer::Compare) -> peer::CommandDone {
-        let result = match command.kind {
-            Some(Step::Request(body)) => return self.respond(self.request_comparison(body).await),
-            Some(Step::Rebuild(body)) => return self.respond(self.request_rebuild(body).await),
-            Some(Step::Fix(shard)) => self.fix_shard(shard).await.map(|it| it.encode_to_vec()),
-            Some(Step::Hash(request)) => {
-                self.comparisons.hasher.poll(request).map(|it| it.encode_to_vec())
-            }
-            Some(Step::Mark(mark)) => self.mark_replica(mark).map(|()| Vec::new()),
-            None => Err("unknown cluster command".to_owned()),
-        };
-        match result {
-            Ok(body) => peer::CommandDone { body: body.into(), ..Default::default() },
-            Err(why) => refused(why),
-        }
-    }
-
-    async fn request_comparison(&self, body: Bytes) -> Result<Bytes, Fault> {
-        let (request, state) = (decode::<v1::CompareReplicasRequest>(body)?, &self.comparisons);
+impl Api<'_> {
+    pub(crate) async fn request_comparison(&self, body: Bytes) -> Result<Bytes, Fault> {
+        let (request, state) =
+            (decode::<v1::CompareReplicasRequest>(body)?, &self.controller.comparisons);
         if request.shard == META_SHARD.0 {
             return Err(Fault::invalid("shard", "the meta group cannot be compared"));
         }
@@ -85,13 +40,15 @@ impl Controller {
         encode(&v1::CompareReplicasResponse { sequence, comparison })
     }
 
-    async fn request_rebuild(&self, body: Bytes) -> Result<Bytes, Fault> {
+    pub(crate) async fn request_rebuild(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::RebuildReplicaRequest = decode(body)?;
         let (record, map) = record::load(&self.records).await?;
         let (shard, replica) = find_replica(&map, &request)?;
         // This mark changes nothing, but shows that the node would follow the real one.
         let test = peer::MarkReplica { shard: shard.id, replica: replica.id, ..Default::default() };
-        if let Err(why) = self.ask_step(replica.node, Step::Mark(test)).await.and_then(|it| it) {
+        if let Err(why) =
+            self.controller.ask_step(replica.node, Step::Mark(test)).await.and_then(|it| it)
+        {
             let message = format!("n{} cannot mark its replica: {why}", replica.node);
             return Err(Fault::new(Reason::Conflict, message));
         }
@@ -112,7 +69,7 @@ impl Controller {
                 Ok(())
             })
             .await?;
-            self.comparisons.has_marks.notify_one();
+            self.controller.comparisons.has_marks.notify_one();
         }
         let own = statuses.iter().find(|status| status.replica == replica.id);
         let response = v1::RebuildReplicaResponse {
@@ -126,7 +83,7 @@ impl Controller {
 
     async fn probe_member(&self, shard: u64, replica: &v1::Replica) -> Option<v1::GroupStatus> {
         let probe = peer::Probe { shard, replica: replica.id, ..Default::default() };
-        let body = self.ask_member(replica.node, Kind::Probe(probe)).await.ok()?.ok()?;
+        let body = self.controller.ask_member(replica.node, Kind::Probe(probe)).await.ok()?.ok()?;
         v1::GroupStatus::decode(body).ok()
     }
 }

@@ -18,16 +18,16 @@ const MARK_INTERVAL: Duration = Duration::from_secs(10);
 const IN_FLIGHT_MAX: usize = 32;
 
 impl Controller {
-    pub(super) async fn repeat_marks(&self) {
+    /// Sends the marks after each change of the record, and after each interval.
+    pub(crate) async fn repeat_marks(&self) {
         // Replicas that may have a mark, until they confirm that they have none.
         let mut marked = BTreeSet::new();
         // Results up to this sequence number are in `marked`.
         let mut seen = 0;
+        // The previous controller may have recorded a mark that it never sent.
+        self.comparisons.has_marks.notify_one();
         loop {
             let _ = timeout(MARK_INTERVAL, self.comparisons.has_marks.notified()).await;
-            if !self.leads_meta() {
-                continue;
-            }
             let Ok((record, map)) = record::load(&self.records).await else { continue };
             // Any result may withdraw a mark that another controller has set.
             for result in record.results.iter().filter(|result| result.sequence > seen) {

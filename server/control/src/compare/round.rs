@@ -8,21 +8,21 @@ use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE, ShardId};
+use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::{peer, v1};
-use futures_util::future::{BoxFuture, join, join_all};
+use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::record::{self, Record, has_difference, members};
 use super::verdict::{Answer, judge};
-use crate::controller::{COMMAND_TIMEOUT, Controller};
-use crate::interfaces::CommandTarget;
+use crate::agent::compared_keyspaces;
+use crate::controller::Controller;
+use crate::interfaces::COMMAND_TIMEOUT;
 
 /// Interval between looks at the schedule, and so the pause between scheduled comparisons.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
-/// Uptime from which a controller begins the schedule. A short-lived cluster writes no record.
+/// A node's uptime from which it begins the schedule. A short-lived cluster writes no record.
 const SCHEDULE_AFTER: Duration = Duration::from_secs(3_600);
 /// First and longest wait between requests for a replica's hashes.
 const POLL_MIN: Duration = Duration::from_millis(20);
@@ -36,21 +36,11 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 pub(super) type Reply = Result<Bytes, String>;
 
 impl Controller {
-    /// Compares and marks replicas while this node is the controller, until it stops.
-    pub fn run_comparisons(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            stop.run_until_cancelled(join(self.compare_in_turn(), self.repeat_marks())).await;
-        })
-    }
-
-    async fn compare_in_turn(&self) {
-        let (state, started) = (&self.comparisons, Instant::now());
+    /// Compares the shards that are requested or due.
+    pub(crate) async fn compare_in_turn(&self) {
+        let (state, started) = (&self.comparisons, self.nodes.local.reporter.started);
         loop {
             let _ = timeout(ROUND_INTERVAL, state.has_request.notified()).await;
-            if !self.leads_meta() {
-                state.requested.lock().clear();
-                continue;
-            }
             state.is_running.store(true, Ordering::SeqCst);
             let result = self.compare_next(started.elapsed() >= SCHEDULE_AFTER).await;
             state.is_running.store(false, Ordering::SeqCst);
@@ -69,7 +59,7 @@ impl Controller {
             }
             return Ok(());
         }
-        let keyspaces = keyspaces(&map);
+        let keyspaces = compared_keyspaces(&map);
         let mut comparisons = Vec::new();
         for shard in map.shards.iter().filter(|shard| next.contains(&shard.id)) {
             comparisons.push(self.compare_shard(shard, &keyspaces, map.hash_seed));
@@ -85,7 +75,7 @@ impl Controller {
         }
         record::change(&self.records, |record, current| {
             // A deleted keyspace loses its history at once. The shards stay due or requested.
-            let live = self::keyspaces(current);
+            let live = compared_keyspaces(current);
             if keyspaces.iter().all(|compared| live.iter().any(|it| it.id == compared.id)) {
                 results.iter().for_each(|result| record.add(result.clone(), current));
             }
@@ -178,8 +168,7 @@ impl Controller {
         request: peer::HashReplica,
     ) -> Result<peer::ReplicaHashes, String> {
         let (began, mut pause, mut unanswered) = (Instant::now(), POLL_MIN, 0);
-        // A deposed controller would take the node away from its successor.
-        while began.elapsed() < HASH_TIMEOUT && self.leads_meta() {
+        while began.elapsed() < HASH_TIMEOUT {
             match self.ask_step(node, Step::Hash(request.clone())).await {
                 Ok(reply) => {
                     let hashes = peer::ReplicaHashes::decode(reply?).map_err(|e| e.to_string())?;
@@ -206,21 +195,10 @@ impl Controller {
     /// answer.
     pub(super) async fn ask_member(&self, node: u64, command: Kind) -> Result<Reply, String> {
         let node = NodeId(node);
-        let done = if self.identity_store.is_local(node) {
-            self.handle_command(command).await
-        } else if self.commands.has_contact_with(node) {
-            self.commands.command(CommandTarget::Node(node), command, COMMAND_TIMEOUT).await?
-        } else {
+        if !self.nodes.commands.has_contact_with(node) {
             return Err("the node does not answer".to_owned());
-        };
+        }
+        let done = self.nodes.send(node, command, COMMAND_TIMEOUT).await?;
         Ok(if done.error.is_empty() { Ok(done.body) } else { Err(done.error) })
     }
-}
-
-/// Lists the keyspaces that are compared.
-pub(super) fn keyspaces(map: &v1::ShardMap) -> Vec<v1::Keyspace> {
-    let has_user_data = |keyspace: &&v1::Keyspace| {
-        keyspace.id != SYSTEM_KEYSPACE.0 && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
-    };
-    map.keyspaces.iter().filter(has_user_data).cloned().collect()
 }

@@ -6,32 +6,52 @@ mod large_cluster;
 mod map_deltas;
 mod restores;
 mod retirement;
+mod terms;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use coracle_backup::{Keys, MemoryBuckets};
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::{peer, v1};
 use coracle_raft::error::ChangeError;
+use coracle_raft::host::Host;
 use coracle_raft::testing::WallClock;
 use coracle_server_base::clock::RealClock;
 use coracle_server_base::metrics::{Build, Metrics};
 use coracle_server_base::net::RealNet;
+use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::decide::reshape_records;
+use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::{replica_status, testing};
 use coracle_server_security::access::{Access, AccessParts};
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::faulty::FaultyFs;
+use futures_util::future::join;
+use parking_lot::Mutex;
 use peer::MemberChange;
-use tokio::time::{sleep, timeout};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use v1::ReplicaRole;
 
-use super::*;
 use crate::access::Ask;
-use crate::fake_cluster::{Answered, FirstNode, ScriptedPeers, start_host};
-use crate::interfaces::CommandError;
-use crate::node_backup::UploaderParts;
+use crate::agent::RECONCILE_INTERVAL;
+use crate::fake_cluster::{Answered, FirstNode, Leader, ScriptedPeers, start_host};
+use crate::forming::Forming;
+use crate::interfaces::{COMMAND_TIMEOUT, CommandError, PeerCommands};
+use crate::node_backup::{Uploader, UploaderParts};
+use crate::nodes::create_command;
+use crate::parts::ControlParts;
+use crate::plane::ControlPlane;
+use crate::records::Records;
+use crate::supervisor::run_loops;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
 const HUNG_NODE: u64 = 2;
@@ -191,22 +211,19 @@ fn fake_peers() -> Arc<FakePeers> {
 }
 
 /// Starts a controller with this map and fake peers.
-async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
+async fn start(map: v1::ShardMap) -> (Leader, Arc<FakePeers>) {
     let peers = fake_peers();
     (start_with(map, peers.clone()).await.0, peers)
 }
 
 /// Starts a controller with this map and transport. Also returns its node's access control.
-async fn start_with(
-    map: v1::ShardMap,
-    commands: Arc<dyn PeerCommands>,
-) -> (Controller, Arc<Access>) {
+async fn start_with(map: v1::ShardMap, commands: Arc<dyn PeerCommands>) -> (Leader, Arc<Access>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let host = start_host(exec.clone()).await;
     let access =
         Access::open(AccessParts::plain(Arc::new(FaultyFs::new(3)), exec.clone(), "/".into()));
     let metrics = Metrics::new(&Build::default());
-    let controller = Controller::new(ControllerParts {
+    let plane = ControlPlane::new(ControlParts {
         uploader: start_uploader(host.clone(), exec.clone(), metrics.clone()),
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
@@ -221,24 +238,14 @@ async fn start_with(
         net: Arc::new(RealNet),
         metrics,
     });
-    let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
-    controller.create_replica(create).await.expect("a new replica");
-    let elected = async {
-        // The leader writes the descriptor first, and refuses the map until then.
-        while controller.host.group(META_SHARD).and_then(|meta| meta.descriptor()).is_none() {
-            sleep(RECONCILE_INTERVAL).await
-        }
-    };
-    timeout(Duration::from_secs(20), elected).await.expect("a sole voter elects itself");
-    controller.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
-    (controller, access)
+    (Leader::elect(plane, &map).await, access)
 }
 
 #[tokio::test]
 async fn map_in_flight_is_not_resent() {
     let (controller, peers) = start(first_map()).await;
-    let reconcile = controller.reconcile(CancellationToken::new());
-    timeout(Duration::from_millis(1_500), reconcile).await.expect_err("the loop never ends");
+    let loops = join(controller.nodes.local.follow_map(), controller.distribute_map());
+    timeout(Duration::from_millis(1_500), loops).await.expect_err("the loop never ends");
     assert_eq!(peers.maps.load(Ordering::SeqCst), 1);
 }
 
@@ -250,7 +257,7 @@ async fn meta_voter_relays_no_map_without_a_quorum() {
     map.epoch += 1;
     map.shards[0].replicas.extend([testing::voter(2, 3), testing::voter(3, 4)]);
     controller.map.update_from_proto(&map).expect("a valid map");
-    assert_eq!(controller.map_to_relay().await, None);
+    assert_eq!(controller.nodes.local.map_to_relay().await, None);
 }
 
 #[tokio::test]
@@ -268,7 +275,7 @@ async fn hung_node_blocks_only_its_own_shards() {
     // Each command to the hung node takes five seconds, and a replica needs several turns.
     let settled = timeout(Duration::from_secs(8), settled);
     tokio::select! {
-        () = controller.run_control_loops(CancellationToken::new()) => panic!("the loop never ends"),
+        () = run_loops(&controller) => panic!("the loop never ends"),
         settled = settled => settled.expect("s2 does not wait for the hung node"),
     }
     assert!(joining(1).await, "s1 still waits");
@@ -300,9 +307,8 @@ async fn hung_split_blocks_no_other() {
         };
         timeout(Duration::from_secs(4), split).await
     };
-    let stop = CancellationToken::new();
     tokio::select! {
-        () = controller.reconcile_reshapes(&stop) => panic!("the loop never ends"),
+        () = controller.reconcile_reshapes() => panic!("the loop never ends"),
         split = split => split.expect("s2 does not wait for the hung node"),
     }
 }
@@ -314,7 +320,7 @@ async fn follower_forwards_the_commands_that_end_a_freeze() {
     let reply = async |step: peer::ReshapeStep, leader: u64| {
         let request = peer::Reshape { shard: 2, step: step.into(), ..Default::default() };
         let error = ChangeError::NotLeader { leader: Some(NodeId(leader)) };
-        let done = controller.forward_or_refuse(request, error).await;
+        let done = controller.nodes.local.forward_or_refuse(request, error).await;
         (done.error.is_empty(), done.ask_node)
     };
     for step in [Thaw, Absorb, End] {
@@ -334,14 +340,14 @@ async fn child_of_a_pending_split_is_not_lost() {
     let (controller, _) = start(map.clone()).await;
     controller.map.update_from_proto(&map).expect("a valid map");
     let absent = || -> Vec<u64> {
-        let statuses = controller.replica_statuses(false).into_iter();
+        let statuses = controller.plane.replica_statuses(false).into_iter();
         statuses.filter(|it| it.role == replica_status::ABSENT).map(|it| it.shard).collect()
     };
     assert_eq!(absent(), [1, 2]);
     // The local replica of s1 has not applied the split that created s2.
     let whole = v1::Shard { end: 0, ..map.shards[1].clone() };
     let create = create_command(&whole, &whole.replicas[0], true);
-    controller.create_replica(create).await.expect("a new replica");
+    controller.nodes.local.create_replica(create).await.expect("a new replica");
     let described = async {
         let group = controller.host.group(ShardId(1)).expect("just created");
         while group.descriptor().is_none() {
@@ -358,12 +364,12 @@ async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
+        controller.plane.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
     };
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
     let deleted =
-        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
+        controller.plane.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
     assert_eq!(deleted.error, "");
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
@@ -376,7 +382,7 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
+        controller.plane.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
     };
     let report_from_n3 = |silent_ms: u64| {
         let heard = vec![peer::NodeHeard { node: HUNG_NODE, silent_ms }];
@@ -388,7 +394,7 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
     let deleted =
-        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
+        controller.plane.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
     assert_eq!(deleted.error, "");
     assert!(create().await.error.starts_with("n2 "), "no node has reported yet");
     report_from_n3(0);
@@ -402,11 +408,19 @@ async fn stale_node_blocks_only_the_names_that_it_may_know() {
     let (controller, peers) = start(first_map()).await;
     let create = async |name: &str| {
         let request = v1::CreateKeyspaceRequest { name: name.to_owned(), ..Default::default() };
-        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await.error
+        controller
+            .plane
+            .handle_command(Kind::CreateKeyspace(request.encode_to_vec().into()))
+            .await
+            .error
     };
     let delete = async |name: &str| {
         let request = v1::DeleteKeyspaceRequest { name: name.to_owned(), ..Default::default() };
-        controller.handle_command(Kind::DeleteKeyspace(request.encode_to_vec().into())).await.error
+        controller
+            .plane
+            .handle_command(Kind::DeleteKeyspace(request.encode_to_vec().into()))
+            .await
+            .error
     };
     peers.responsive.store(true, Ordering::SeqCst);
     assert_eq!(create("orders").await, "");
@@ -432,7 +446,8 @@ async fn isolated_node_refuses_a_change_before_its_deadline() {
     controller.map.update_from_proto(&map).expect("a valid map");
     peers.cut_off.store(true, Ordering::SeqCst);
     let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
-    let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
+    let create =
+        controller.plane.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
     assert_eq!(refused.expect_err("no controller").reason, Reason::NoQuorum);
 }
@@ -447,7 +462,8 @@ async fn node_that_is_cut_off_from_the_controller_alone_refuses_a_change_as_not_
     controller.map.update_from_proto(&map).expect("a valid map");
     peers.silent.store(true, Ordering::SeqCst);
     let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
-    let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
+    let create =
+        controller.plane.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
     assert_eq!(refused.expect_err("no controller").reason, Reason::NoQuorum);
 }
@@ -462,7 +478,7 @@ async fn deletion_by_name_is_bound_to_one_keyspace() {
     map.shards[0].replicas = vec![testing::voter(2, 3)];
     controller.map.update_from_proto(&map).expect("a valid map");
     let request = v1::DeleteKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
-    let deleted = controller.delete_keyspace(request, Instant::now() + COMMAND_TIMEOUT).await;
+    let deleted = controller.plane.delete_keyspace(request, Instant::now() + COMMAND_TIMEOUT).await;
     assert_eq!(deleted.expect("n3 answers").id, 7);
     assert_eq!(*peers.deleted.lock(), [7], "a repeat must not match a new keyspace");
 }
@@ -475,17 +491,10 @@ async fn stalled_node_costs_init_one_timeout_per_round() {
         shard.forming = true;
         shard.replicas = (2..=4).map(|node| testing::voter(10 * shard.id + node, node)).collect();
     }
-    let round = timeout(COMMAND_TIMEOUT * 9 / 5, controller.form_shards(&map, false));
+    let mut forming = Forming::new(&controller.nodes);
+    let round = timeout(COMMAND_TIMEOUT * 9 / 5, controller.form_shards(&map, &mut forming));
     round.await.expect("the stalled node is asked once");
-    assert_eq!(*controller.created.lock(), BTreeSet::from([13, 14, 23, 24]));
-}
-
-#[test]
-fn pruned_nodes_are_found_among_known_nodes() {
-    let peers = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
-    // n4 was pruned, n9 has just joined, and this node has never contacted most others.
-    let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
-    assert_eq!(pruned_nodes(&map, &peers), [4]);
+    assert_eq!(forming.created, BTreeSet::from([13, 14, 23, 24]));
 }
 
 #[tokio::test]
@@ -507,7 +516,6 @@ async fn a_rolled_back_policy_overtakes_the_revision_of_a_node() {
     let (controller, access) = start_with(first_map(), peers.clone()).await;
     controller.map.update_from_proto(&first_map()).expect("a valid map");
     peers.responsive.store(true, Ordering::SeqCst);
-    let stop = CancellationToken::new();
     access.install(Some(v1::Policy { revision: 7, ..Default::default() }), 1);
     let overtaken = async {
         while access.policy().revision != 8 {
@@ -515,7 +523,7 @@ async fn a_rolled_back_policy_overtakes_the_revision_of_a_node() {
         }
     };
     tokio::select! {
-        () = controller.access.run(&stop) => panic!("the loop never ends"),
+        () = controller.access.run() => panic!("the loop never ends"),
         done = timeout(Duration::from_secs(20), overtaken) => done.expect("a newer revision"),
     }
 }
@@ -525,11 +533,11 @@ async fn a_node_without_a_controller_has_an_equal_share() {
     let (controller, access) = start_with(first_map(), fake_peers()).await;
     controller.host.shutdown().await;
     controller.map.update_from_proto(&first_map()).expect("a valid map");
-    let stop = CancellationToken::new();
     let limits = vec![v1::Limit { operations_per_second: 1_000, ..Default::default() }];
     access.install(Some(v1::Policy { limits, ..Default::default() }), 1);
     tokio::time::pause();
-    let rounds = timeout(Duration::from_secs(1), controller.access.run(&stop));
+    let rounds =
+        timeout(Duration::from_secs(1), controller.plane.run_agent(CancellationToken::new()));
     rounds.await.expect_err("the loop never ends");
     let account = access.limits().account(|_| true);
     account.charge(1, 700, 0, false).expect("no debt yet");

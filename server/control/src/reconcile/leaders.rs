@@ -12,7 +12,6 @@ use coracle_server_planner::decide::operations;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordSet;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use v1::NodeState;
 
 use crate::controller::Controller;
@@ -69,22 +68,12 @@ impl TransferAttempts {
 }
 
 impl Controller {
-    /// Runs the leadership transfer loop while this node is the controller.
-    pub(crate) async fn reconcile_leaders(&self, stop: &CancellationToken) {
+    /// Transfers leaderships until the term ends.
+    pub(crate) async fn reconcile_leaders(&self) {
         let mut attempts = TransferAttempts::default();
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.host.next_round(CHECK_INTERVAL) => {}
-            }
-            if !self.leads_meta() {
-                attempts = TransferAttempts::default();
-                continue;
-            }
-            let Ok(records) = self.records.load_shared().await else { continue };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.transfer_round(&records, &mut attempts) => {}
+        while self.next_round(CHECK_INTERVAL).await {
+            if let Ok(records) = self.records.load_shared().await {
+                self.transfer_round(&records, &mut attempts).await;
             }
         }
     }
@@ -111,7 +100,7 @@ impl Controller {
         };
         let requests = wanted.iter().map(|(shard, from, to_node)| {
             let transfer = peer::HandOver { shard: *shard, to_node: *to_node };
-            let sent = self.send_transfer(NodeId(*from), transfer);
+            let sent = self.nodes.send_transfer(NodeId(*from), transfer);
             async move {
                 let why = sent.await.err()?;
                 tracing::info!(shard, from, why, "leadership transfer failed");

@@ -10,13 +10,12 @@ use coracle_server_planner::operations_record::{Operations, has_ended};
 use peer::MemberChange;
 use v1::OperationState;
 
-use super::shard_job::{ShardJob, ShardOutcome};
 use crate::controller::Controller;
 use crate::failpoints::Failpoint;
 
 /// Returns the failpoints before and after a step. A step that only changes records has its second
 /// failpoint after the write.
-fn failpoints_around(step: ReplicaStep) -> (Option<Failpoint>, Option<Failpoint>) {
+pub(super) fn failpoints_around(step: ReplicaStep) -> (Option<Failpoint>, Option<Failpoint>) {
     match step {
         ReplicaStep::Make => (Some(Failpoint::Make), Some(Failpoint::Made)),
         ReplicaStep::Add => (Some(Failpoint::Add), Some(Failpoint::Added)),
@@ -32,31 +31,6 @@ fn failpoints_around(step: ReplicaStep) -> (Option<Failpoint>, Option<Failpoint>
 }
 
 impl Controller {
-    /// Takes a step between its failpoints.
-    pub(super) async fn step_with_failpoints(
-        &self,
-        step: ReplicaStep,
-        (job, leader): (&ShardJob, NodeId),
-        target: (u64, u64),
-        group: &mut v1::GroupStatus,
-        outcome: &mut ShardOutcome,
-    ) -> Result<(), String> {
-        let (before, after) = failpoints_around(step);
-        self.failpoints.at(before, job.shard.id, target.0).await;
-        let changes = outcome.changes.len();
-        let epoch = group.epoch;
-        self.take_step(step, (job, leader), target, group, outcome).await?;
-        // The step did nothing if leadership had to move first or the node is unreachable.
-        let took_effect = match step {
-            ReplicaStep::Promote | ReplicaStep::Retire => group.epoch > epoch,
-            ReplicaStep::Make => outcome.created.contains(&target.0),
-            ReplicaStep::Destroy => outcome.changes.len() > changes,
-            _ => true,
-        };
-        self.failpoints.at(after.filter(|_| took_effect), job.shard.id, target.0).await;
-        Ok(())
-    }
-
     /// Makes a group leave its joint configuration.
     pub(super) async fn finish_joint(
         &self,
@@ -66,7 +40,7 @@ impl Controller {
         self.failpoints.at(Failpoint::Finish, shard, 0).await;
         let change = MemberChange::Finish.into();
         let finish = peer::ChangeMembers { shard, change, ..Default::default() };
-        let finished = self.call_leader(leader, finish).await?;
+        let finished = self.nodes.call_leader(leader, finish).await?;
         self.failpoints.at(Failpoint::Finished, shard, 0).await;
         Ok(finished)
     }

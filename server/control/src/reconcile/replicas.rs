@@ -39,17 +39,14 @@ use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use coracle_server_planner::replica_status::is_lost_role;
 use coracle_server_planner::size;
-use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use peer::MemberChange;
-use peer::cluster_command::Kind;
-use prost::Message;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
+use super::replica_failpoints::failpoints_around;
 use super::shard_job::{ShardJob, ShardOutcome};
-use crate::controller::{COMMAND_TIMEOUT, Controller, create_command};
-use crate::interfaces::CommandTarget;
+use crate::controller::Controller;
+use crate::nodes::create_command;
 use crate::publisher::PUBLISH_TIMEOUT;
 use schedule::{ROUND_MAX, ShardTurns};
 use state::{GRACE, Reconciler};
@@ -62,43 +59,13 @@ const CAUGHT_UP_LAG: Duration = Duration::from_millis(500);
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
 impl Controller {
-    /// Runs the control loops, which act while this node leads the meta group.
-    pub fn run_control_loops(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let (reports, leaders) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
-            let (replicas, reshape) =
-                (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
-            // The loops are independent, so a hung node or an election in one does not delay the
-            // others.
-            let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
-            let (role, scale) = (self.watch_role(&stop), self.reconcile_scale(&stop));
-            let others = futures_util::future::join4(access, backups, role, scale);
-            futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
-        })
-    }
-
-    async fn reconcile_replicas(&self, stop: &CancellationToken) {
+    /// Runs rounds until the term ends, and then finishes the turns in flight.
+    pub(crate) async fn reconcile_replicas(&self) {
         let (mut state, mut turns) = (Reconciler::default(), ShardTurns::default());
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.host.next_round(ROUND_INTERVAL) => {}
-            }
-            let leads = self.leads_meta();
-            if !leads {
-                state = Reconciler::default();
-                self.observed.lock().reset(Instant::now());
-            }
-            let round = async {
-                match leads {
-                    true => self.reconcile_round(&mut state, &mut turns).await,
-                    // Let in-flight turns finish instead of cancelling them between steps.
-                    false => turns.drain().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = round => {}
+            self.reconcile_round(&mut state, &mut turns).await;
+            if !self.next_round(ROUND_INTERVAL).await {
+                return turns.drain().await;
             }
         }
     }
@@ -145,6 +112,7 @@ impl Controller {
         while !(working.is_empty() && publishing.is_empty()) {
             let mut changes = tokio::select! {
                 biased;
+                () = self.ended.cancelled() => return,
                 Some(outcome) = working.next(), if !working.is_empty() => state.apply_outcome(outcome),
                 Some(()) = publishing.next(), if !publishing.is_empty() => continue,
                 // A hung node delays only its own shards. Nothing else may run while a failpoint
@@ -231,7 +199,7 @@ impl Controller {
             abandon_stuck(&job, &mut outcome);
             return outcome;
         };
-        let mut group = match self.call_leader(target, query).await {
+        let mut group = match self.nodes.call_leader(target, query).await {
             Ok(group) => group,
             Err((why, leader)) => {
                 tracing::debug!(shard = shard.id, node = target.0, why, "membership read failed");
@@ -295,7 +263,32 @@ impl Controller {
         outcome
     }
 
-    pub(super) async fn take_step(
+    /// Takes a step between its failpoints.
+    async fn step_with_failpoints(
+        &self,
+        step: ReplicaStep,
+        (job, leader): (&ShardJob, NodeId),
+        target: (u64, u64),
+        group: &mut v1::GroupStatus,
+        outcome: &mut ShardOutcome,
+    ) -> Result<(), String> {
+        let (before, after) = failpoints_around(step);
+        self.failpoints.at(before, job.shard.id, target.0).await;
+        let changes = outcome.changes.len();
+        let epoch = group.epoch;
+        self.take_step(step, (job, leader), target, group, outcome).await?;
+        // The step did nothing if leadership had to move first or the node is unreachable.
+        let took_effect = match step {
+            ReplicaStep::Promote | ReplicaStep::Retire => group.epoch > epoch,
+            ReplicaStep::Make => outcome.created.contains(&target.0),
+            ReplicaStep::Destroy => outcome.changes.len() > changes,
+            _ => true,
+        };
+        self.failpoints.at(after.filter(|_| took_effect), job.shard.id, target.0).await;
+        Ok(())
+    }
+
+    async fn take_step(
         &self,
         step: ReplicaStep,
         (job, target): (&ShardJob, NodeId),
@@ -318,7 +311,9 @@ impl Controller {
             ReplicaStep::Make => {
                 let new_replica = v1::Replica { id: replica, node, ..Default::default() };
                 // The replica's log will supersede this descriptor's epoch.
-                self.send_create(node, create_command(&job.shard, &new_replica, false)).await?;
+                self.nodes
+                    .send_create(node, create_command(&job.shard, &new_replica, false))
+                    .await?;
                 outcome.created.push(replica);
             }
             ReplicaStep::Add | ReplicaStep::Remove => {
@@ -326,7 +321,7 @@ impl Controller {
                     ReplicaStep::Add => MemberChange::AddLearner,
                     _ => MemberChange::RemoveLearner,
                 };
-                let reply = self.call_leader(target, command(change)).await;
+                let reply = self.nodes.call_leader(target, command(change)).await;
                 *group = reply.map_err(|(why, leader)| {
                     outcome.leader = leader;
                     why
@@ -346,16 +341,17 @@ impl Controller {
                 if remove == group.replica && !is_sole_voter {
                     // The leader must transfer leadership before it is removed.
                     let transfer = peer::HandOver { shard, to_node: 0 };
-                    return self.send_transfer(target, transfer).await;
+                    return self.nodes.send_transfer(target, transfer).await;
                 }
                 // A sole voter is removed only after its replacement votes.
                 let remove = if is_sole_voter { 0 } else { remove };
                 let change = MemberChange::Voters;
                 let request = peer::ChangeMembers { replica: add, remove, ..command(change) };
-                *group = self.call_leader(target, request).await.map_err(|(why, leader)| {
-                    outcome.leader = leader;
-                    why
-                })?;
+                *group =
+                    self.nodes.call_leader(target, request).await.map_err(|(why, leader)| {
+                        outcome.leader = leader;
+                        why
+                    })?;
                 outcome.changes.extend(voters_changed(&job.shard, group));
             }
             ReplicaStep::Settle => outcome.changes.push(ReplicaChange::Settle { shard, replica }),
@@ -364,7 +360,7 @@ impl Controller {
                 outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
             }
             ReplicaStep::Destroy => {
-                self.send_destroy(node, peer::DestroyReplica { shard, replica }).await?;
+                self.nodes.send_destroy(node, peer::DestroyReplica { shard, replica }).await?;
                 outcome.changes.push(ReplicaChange::Forget { replica });
             }
             ReplicaStep::Forget => outcome.changes.push(ReplicaChange::Forget { replica }),
@@ -391,30 +387,8 @@ impl Controller {
         }
         let (id, node) = (member.replica, member.node);
         let replica = v1::Replica { id, node, ..Default::default() };
-        let reply = self.probe(job.shard.id, replica, PUBLISH_TIMEOUT).await;
+        let reply = self.nodes.probe(job.shard.id, replica, PUBLISH_TIMEOUT).await;
         reply.is_some_and(|reply| is_lost_role(&reply.role))
-    }
-
-    /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
-    pub(super) async fn call_leader(
-        &self,
-        node: NodeId,
-        request: peer::ChangeMembers,
-    ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
-        let local = self.identity_store.is_local(node);
-        let reply = match local {
-            true => Ok(self.change_members(request).await),
-            false => {
-                let kind = Kind::ChangeMembers(request);
-                self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await
-            }
-        };
-        let reply = reply.map_err(|error| (error.why, None))?;
-        if !reply.error.is_empty() {
-            let hint = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
-            return Err((reply.error, hint));
-        }
-        v1::GroupStatus::decode(reply.body).map_err(|error| (error.to_string(), None))
     }
 
     /// Records changes. Returns the map to publish, if there were any.

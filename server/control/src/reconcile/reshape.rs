@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::decide::reshape::{Action, Precondition, ReshapeChange, ReshapeFacts};
@@ -18,16 +17,13 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use peer::ReshapeStep;
-use peer::cluster_command::Kind;
-use prost::Message;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::auto_reshape::AutoReshape;
+use super::reshape_commands::{ReshapeError, with_rules};
 use super::reshape_failpoints;
-use crate::controller::{COMMAND_TIMEOUT, Controller};
+use crate::controller::Controller;
 use crate::failpoints::Failpoint;
-use crate::interfaces::CommandTarget;
 use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Interval between reconciliation rounds.
@@ -44,10 +40,8 @@ const TIME_SLICE: Duration = Duration::from_secs(2);
 const FREEZE_PROBE_TIMEOUT: Duration = Duration::from_millis(150);
 /// Outright refusals by a group before the operation is cancelled.
 const REFUSALS_MAX: u32 = 20;
-/// Maximum hops to find a leader.
-const HOPS_MAX: usize = 3;
 
-/// In-memory reshape state. Reset when this node loses meta leadership.
+/// In-memory reshape state.
 #[derive(Default)]
 struct ReshapeState {
     automatic: AutoReshape,
@@ -76,41 +70,26 @@ struct CommandHistory {
     refused_by: Option<u64>,
 }
 
-/// Failure of a reshape command.
-struct ReshapeError {
-    why: String,
-    /// The leader node, if the group refused outright.
-    refused_by: Option<u64>,
-}
-
 impl Controller {
-    /// Runs splits and merges while this node is the controller. They advance independently, so a
-    /// hung node in one cannot delay another that has frozen a shard.
-    pub(crate) async fn reconcile_reshapes(&self, stop: &CancellationToken) {
+    /// Runs splits and merges until the term ends, and then finishes their steps in flight. They
+    /// advance independently, so a hung node in one cannot delay another that has frozen a shard.
+    pub(crate) async fn reconcile_reshapes(&self) {
         let (mut state, mut turns) = (ReshapeState::default(), FuturesUnordered::new());
-        loop {
-            let mut pause = std::pin::pin!(self.host.next_round(RESHAPE_INTERVAL));
+        while !self.ended.is_cancelled() {
+            turns.extend(self.begin_turns(&mut state).await);
+            let mut pause = std::pin::pin!(self.next_round(RESHAPE_INTERVAL));
             loop {
                 tokio::select! {
-                    () = stop.cancelled() => return,
                     Some((id, history)) = turns.next(), if !turns.is_empty() => {
                         state.in_flight.remove(&id);
                         state.histories.insert(id, history);
                     }
                     // Nothing else may run while a failpoint pauses.
-                    () = &mut pause, if self.failpoints.pause_ms() == 0 || turns.is_empty() => break,
+                    _ = &mut pause, if self.failpoints.pause_ms() == 0 || turns.is_empty() => break,
                 }
             }
-            if !self.leads_meta() {
-                let in_flight = std::mem::take(&mut state.in_flight);
-                state = ReshapeState { in_flight, ..ReshapeState::default() };
-                continue;
-            }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                started = self.begin_turns(&mut state) => turns.extend(started),
-            }
         }
+        while turns.next().await.is_some() {}
     }
 
     async fn begin_turns<'a>(&'a self, state: &mut ReshapeState) -> Vec<Turn<'a>> {
@@ -181,14 +160,14 @@ impl Controller {
     /// Destroys a replica unless the absorbing replica on its node may still need the files.
     async fn remove_orphan(&self, records: &RecordSet, leaving: &peer::LeavingReplica) -> bool {
         if let Some(needed_by) = merge_step::needed_by(records, leaving) {
-            let status = self.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
+            let status = self.nodes.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
             if !status.is_some_and(|status| merge_step::has_absorbed(leaving, &status)) {
                 return false;
             }
         }
         let peer::LeavingReplica { shard, replica, node, .. } = *leaving;
         self.failpoints.at(Failpoint::Destroy, shard, replica).await;
-        let sent = self.send_destroy(node, peer::DestroyReplica { shard, replica }).await;
+        let sent = self.nodes.send_destroy(node, peer::DestroyReplica { shard, replica }).await;
         if sent.is_ok() {
             self.failpoints.at(Failpoint::Destroyed, shard, replica).await;
         }
@@ -198,7 +177,7 @@ impl Controller {
     /// Advances an operation as far as possible. Returns its updated command history.
     async fn advance_reshape(&self, id: u64, mut history: CommandHistory) -> CommandHistory {
         let deadline = Instant::now() + self.host.timing().stretch(TIME_SLICE, 24);
-        while Instant::now() < deadline {
+        while Instant::now() < deadline && !self.ended.is_cancelled() {
             let Ok(records) = self.records.load().await else { break };
             let Some(operation) = records.operations.active().find(|op| op.id == id) else {
                 break;
@@ -229,7 +208,7 @@ impl Controller {
                 Action::Transfer { shard, from, to } => {
                     tracing::info!(operation = id, shard, from, to, "transferring leadership");
                     let transfer = peer::HandOver { shard, to_node: to };
-                    if let Err(why) = self.send_transfer(NodeId(from), transfer).await {
+                    if let Err(why) = self.nodes.send_transfer(NodeId(from), transfer).await {
                         self.record_message(id, &why).await;
                         break;
                     }
@@ -388,7 +367,7 @@ impl Controller {
         let targets =
             targets.filter(|(_, replica)| !observed.unreachable.contains_key(&replica.node));
         let probes = targets.map(|(shard, replica)| async move {
-            let status = self.probe(shard, replica, timeout).await?;
+            let status = self.nodes.probe(shard, replica, timeout).await?;
             Some((replica.id, status))
         });
         let replicas = futures_util::future::join_all(probes).await.into_iter().flatten().collect();
@@ -405,112 +384,5 @@ impl Controller {
             failpoint_ms: self.failpoints.pause_ms(),
             round_trip_ms: self.host.timing().round_trip.as_millis() as u64,
         }
-    }
-
-    /// Guesses a shard's leader when no replica reports being one.
-    fn guess_leader(&self, records: &RecordSet, shard: u64, attempt: usize) -> Option<NodeId> {
-        let hint = self.observed.lock().leaders.get(&shard).copied();
-        let shard = records.map.shards.iter().find(|it| it.id == shard)?;
-        let voters = shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter);
-        nth_target(hint, voters.map(|replica| replica.node), attempt).map(NodeId)
-    }
-
-    /// Sends a command to a group's leader, following redirects.
-    async fn send_reshape(
-        &self,
-        to: NodeId,
-        command: peer::Reshape,
-    ) -> Result<Bytes, ReshapeError> {
-        let failure = |why: String| ReshapeError { why, refused_by: None };
-        let mut to = to;
-        for _ in 0..HOPS_MAX {
-            let reply = match self.identity_store.is_local(to) {
-                true => self.handle_reshape(command.clone()).await,
-                false => {
-                    let kind = Kind::Reshape(command.clone());
-                    let call =
-                        self.commands.command(CommandTarget::Node(to), kind, COMMAND_TIMEOUT);
-                    call.await.map_err(|error| failure(error.why))?
-                }
-            };
-            if reply.error.is_empty() {
-                return Ok(reply.body);
-            }
-            if reply.ask_node == 0 || reply.ask_node == to.0 {
-                let refused_by = (!reply.reason.is_empty()).then_some(to.0);
-                return Err(ReshapeError { why: reply.error, refused_by });
-            }
-            to = NodeId(reply.ask_node);
-        }
-        Err(failure("the group has no stable leader".to_owned()))
-    }
-
-    /// Fetches candidate split points from a shard's leader.
-    pub(crate) async fn split_points(
-        &self,
-        records: &RecordSet,
-        shard: u64,
-    ) -> Result<peer::SplitPoints, String> {
-        let step = ReshapeStep::Points.into();
-        let mut why = format!("s{shard} has no leader");
-        for attempt in 0..HOPS_MAX {
-            let Some(to) = self.guess_leader(records, shard, attempt) else { break };
-            let command = peer::Reshape { shard, step, ..Default::default() };
-            match self.send_reshape(to, with_rules(command, records)).await {
-                Ok(body) => {
-                    return peer::SplitPoints::decode(body).map_err(|error| error.to_string());
-                }
-                Err(failure) => why = failure.why,
-            }
-        }
-        Err(why)
-    }
-}
-
-/// Returns the node to contact: the presumed leader, then each other voter in turn. A follower can
-/// forward to a leader that the controller does not reach.
-fn nth_target(hint: Option<u64>, voters: impl Iterator<Item = u64>, attempt: usize) -> Option<u64> {
-    let others = voters.filter(|node| Some(*node) != hint);
-    let targets: Vec<u64> = hint.into_iter().chain(others).collect();
-    targets.get(attempt % targets.len().max(1)).copied()
-}
-
-/// Attaches the entity rules of the map's keyspaces, read after the command's epoch. A keyspace
-/// that has left the map needs none: nobody reads its remains, and a merge does not copy them.
-fn with_rules(command: peer::Reshape, records: &RecordSet) -> peer::Reshape {
-    let keyspaces = records.map.keyspaces.iter();
-    peer::Reshape {
-        keyspaces: keyspaces.map(|keyspace| keyspace.encode_to_vec().into()).collect(),
-        hash_seed: records.map.hash_seed,
-        ..command
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use coracle_server_planner::testing;
-
-    use super::*;
-
-    #[test]
-    fn attempts_reach_every_voter() {
-        let targets = |hint: Option<u64>, voters: u64| -> Vec<u64> {
-            (0..4).filter_map(|attempt| nth_target(hint, 1..=voters, attempt)).collect()
-        };
-        assert_eq!(targets(Some(2), 2), [2, 1, 2, 1]);
-        assert_eq!(targets(Some(2), 3), [2, 1, 3, 2]);
-        assert_eq!(targets(None, 3), [1, 2, 3, 1]);
-    }
-
-    #[test]
-    fn rules_do_not_grow_with_the_ids_that_a_recovery_skips() {
-        let mut records = testing::records(std::iter::empty(), 3);
-        let keyspace =
-            |id, name: &str| v1::Keyspace { id, name: name.into(), ..Default::default() };
-        records.map.keyspaces = vec![keyspace(1, "default"), keyspace(3, "orders")];
-        records.ids.next_keyspace = 1_000_004;
-        let sent = with_rules(peer::Reshape::default(), &records).keyspaces.into_iter();
-        let sent = sent.map(|bytes| v1::Keyspace::decode(bytes).expect("a keyspace"));
-        assert_eq!(sent.take(3).collect::<Vec<_>>(), records.map.keyspaces);
     }
 }

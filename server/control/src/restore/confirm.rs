@@ -17,31 +17,23 @@ use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use futures_util::future::join_all;
 use prost::Message;
-use tokio::time::timeout;
 
 use super::checks::silent_members;
 use super::state::RestoreControl;
-use crate::keyspace_settings::adopt_settings;
-use crate::nodes::run_on_peer;
+use crate::agent::AWAIT_TIMEOUT;
 
 /// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Wait for a node to store the map and finish its older writes. Nearly all take milliseconds;
-/// for the others, the caller retries.
-const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RestoreControl {
     /// Probes the reachable nodes, and returns those that responded. Runs on the controller.
     pub(crate) async fn responsive_nodes(&self) -> Result<BTreeSet<u64>, Fault> {
         let map = self.records.load().await?.map;
-        let is_reachable = |node: &u64| self.commands.has_contact_with(NodeId(*node));
+        let is_reachable = |node: &u64| self.nodes.commands.has_contact_with(NodeId(*node));
         let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).filter(is_reachable).collect();
         let probes = nodes.into_iter().map(|node| async move {
             let probe = Kind::CheckBucket(peer::CheckBucket::default());
-            let result = match self.identity_store.is_local(NodeId(node)) {
-                true => Ok(()),
-                false => run_on_peer(&*self.commands, NodeId(node), probe, PROBE_TIMEOUT).await,
-            };
+            let result = self.nodes.ask(NodeId(node), probe, PROBE_TIMEOUT).await;
             result.ok().map(|()| node)
         });
         Ok(join_all(probes).await.into_iter().flatten().collect())
@@ -81,15 +73,9 @@ impl RestoreControl {
         let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
         let mut waits = Vec::new();
         for &node in responsive {
-            let command = command.clone();
+            let command = Kind::AwaitMap(command.clone());
             waits.push(async move {
-                let done = match self.identity_store.is_local(NodeId(node)) {
-                    true => self.handle_await_map(command).await,
-                    false => {
-                        let command = Kind::AwaitMap(command);
-                        run_on_peer(&*self.commands, NodeId(node), command, AWAIT_TIMEOUT).await
-                    }
-                };
+                let done = self.nodes.ask(NodeId(node), command, AWAIT_TIMEOUT).await;
                 done.map_err(|why| format!("n{node}: {why}"))
             });
         }
@@ -104,20 +90,5 @@ impl RestoreControl {
             }
         }
         Ok(())
-    }
-
-    /// Applies and stores a map on this node, and waits for the writes that it admitted earlier.
-    pub(crate) async fn handle_await_map(&self, command: peer::AwaitMap) -> Result<(), String> {
-        let map = v1::ShardMap::decode(command.map).map_err(|error| error.to_string())?;
-        self.map.update_from_proto(&map).map_err(|error| error.to_string())?;
-        let data_plane = self.started_data_plane()?;
-        let (stored, finished, ()) = futures_util::future::join3(
-            timeout(AWAIT_TIMEOUT, data_plane.store_map()),
-            timeout(AWAIT_TIMEOUT, data_plane.await_older_requests()),
-            adopt_settings(&self.host, &self.map),
-        )
-        .await;
-        stored.map_err(|_| "it is still storing the shard map".to_owned())??;
-        finished.map_err(|_| "it is still serving older writes".to_owned())
     }
 }

@@ -79,7 +79,7 @@ impl RestoreControl {
         let map = &records.map;
         let names = request.keyspaces.iter().map(|keyspace| keyspace.name.as_str());
         let mut missing = names.filter(|name| !request.in_place && named(map, name).is_none());
-        match missing.find_map(|name| self.publisher.unaware_node(map, name)) {
+        match missing.find_map(|name| self.publisher.unaware_node(map, name, &self.observed)) {
             Some(node) => {
                 let message = format!("n{node} has not yet acknowledged a keyspace deletion");
                 Err(Fault::new(Reason::NoQuorum, message))

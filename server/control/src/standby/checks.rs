@@ -12,7 +12,7 @@ use coracle_storage_env::Mutant;
 
 use super::follow::check_intact_standby;
 use super::record::conflict;
-use crate::controller::Controller;
+use crate::api::Api;
 use crate::recovery::may_have_majority;
 use crate::restore::silent_members;
 
@@ -24,7 +24,7 @@ const CLOCK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// cluster would serve while it writes the rest. Beyond it: `CONFLICT`.
 const DELTA_AGE_MS_MAX: u64 = 60_000;
 
-impl Controller {
+impl Api<'_> {
     /// Refuses a standby that could not open.
     pub(super) async fn check_open(
         &self,
@@ -37,9 +37,9 @@ impl Controller {
         check_intact_standby(map)?;
         let opening_ms = HybridTime(step.version).ms() + 2 * CLOCK_BOUND.as_millis() as u64;
         clock_wait(opening_ms, self.records.now_ms())?;
-        check_majorities(map, &self.restore.responsive_nodes().await?)?;
+        check_majorities(map, &self.controller.restore.responsive_nodes().await?)?;
         match &step.policy {
-            Some(policy) => self.access.check_adoptable(policy).await,
+            Some(policy) => self.controller.access.check_adoptable(policy).await,
             None => Ok(()),
         }
     }
@@ -49,7 +49,7 @@ impl Controller {
         if Mutant::PromotesUnchecked.enabled() {
             return Ok(());
         }
-        self.backup.check_first_continuous(step).await
+        self.controller.backup.check_first_continuous(step).await
     }
 
     /// Refuses a primary that could not retire, or whose last delta would not reach the backup.
@@ -57,9 +57,9 @@ impl Controller {
         if Mutant::PromotesUnchecked.enabled() {
             return Ok(());
         }
-        check_all_respond(map, &self.restore.responsive_nodes().await?)?;
+        check_all_respond(map, &self.controller.restore.responsive_nodes().await?)?;
         let is_named = |it: &v1::Backup| it.settings.as_ref().is_some_and(|it| it.name == backup);
-        let found = self.backup.list_backups().await?.backups.into_iter().find(is_named);
+        let found = self.controller.backup.list_backups().await?.backups.into_iter().find(is_named);
         check_deltas(&found.and_then(|it| it.deltas).unwrap_or_default(), self.records.now_ms())
     }
 }

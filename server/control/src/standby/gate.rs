@@ -9,14 +9,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use coracle_proto::peer::backup_call::Kind as Call;
-use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::ClusterRole;
 use coracle_proto::{peer, v1};
 use coracle_storage_env::Mutant;
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::controller::Controller;
+use crate::plane::ControlPlane;
 
 /// Longest time for which a node refuses requests: an election, and the controller's wait for the
 /// bucket. Beyond it the node serves, since shards must work without the meta group.
@@ -26,9 +24,9 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks of which voters the node reaches. It is shorter than an election.
 const REACH_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Controller {
+impl ControlPlane {
     /// Makes this node refuse requests if its cluster has a continuous backup. Call it before the
-    /// node serves. [`Controller::run_control_loops`] ends the refusal.
+    /// node serves. [`ControlPlane::run_agent`] ends the refusal.
     pub fn hold_requests(&self) {
         if self.watches_marker() && !Mutant::ServesBeforeLooking.enabled() {
             self.map.set_held(true);
@@ -38,12 +36,12 @@ impl Controller {
     /// Returns whether this node holds requests, or will once the gate sees that a majority is back.
     pub fn is_hold_pending(&self) -> bool {
         // The flag is read first, because the gate clears it only after the hold has begun.
-        let has_returned = self.standby.lacked_majority.load(SeqCst) && self.reaches_majority();
+        let has_returned = self.lacked_majority.load(SeqCst) && self.reaches_majority();
         (has_returned && self.watches_marker()) || self.map.is_held()
     }
 
     /// Holds requests until the controller answers, now and whenever a majority returns.
-    pub(super) async fn run_gate(&self) {
+    pub(crate) async fn run_gate(&self) {
         loop {
             let ask = async {
                 let limit = self.host.timing().stretch(HOLD_MAX, 12);
@@ -60,7 +58,7 @@ impl Controller {
                     while self.reaches_majority() != has_majority {
                         self.host.next_round(REACH_INTERVAL).await;
                     }
-                    self.standby.lacked_majority.store(true, SeqCst);
+                    self.lacked_majority.store(true, SeqCst);
                 }
             };
             tokio::select! {
@@ -68,7 +66,7 @@ impl Controller {
                 () = ask => {}
                 () = majority_returns => self.hold_requests(),
             }
-            self.standby.lacked_majority.store(false, SeqCst);
+            self.lacked_majority.store(false, SeqCst);
         }
     }
 
@@ -87,18 +85,6 @@ impl Controller {
         }
     }
 
-    /// Answers a node's question on the controller: with nothing if the node may serve, or else
-    /// with the encoded map. The error is retryable.
-    pub(crate) fn answer_look(&self) -> Result<Vec<u8>, Fault> {
-        if let Some(map) = self.map.current().filter(|map| map.role() != ClusterRole::Primary) {
-            return Ok(map.to_proto().encode_to_vec());
-        }
-        match self.standby.is_clear_or_look() {
-            true => Ok(Vec::new()),
-            false => Err(Fault::new(Reason::NoQuorum, "the controller looks for a successor")),
-        }
-    }
-
     fn watches_marker(&self) -> bool {
         self.map.current().is_some_and(|map| map.has_deltas() && map.role() == ClusterRole::Primary)
     }
@@ -109,7 +95,7 @@ impl Controller {
         for voter in map.meta().voters() {
             let is_local = self.identity_store.is_local(voter.node);
             voters += 1;
-            reached += usize::from(is_local || self.commands.has_contact_with(voter.node));
+            reached += usize::from(is_local || self.nodes.commands.has_contact_with(voter.node));
         }
         2 * reached > voters
     }

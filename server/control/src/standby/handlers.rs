@@ -1,28 +1,39 @@
 //! Answers the requests of `coracle standby` on the controller: records each step, then makes it
 //! effective on the nodes.
 
-use std::collections::BTreeSet;
-
 use coracle_backup::BucketUrl;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::change_standby_request::Step;
 use coracle_proto::{formats, limits, v1};
 use coracle_raft::clock::HybridTime;
+use prost::Message;
 use v1::{ClusterRole, StandbyRecord};
 
 use super::checks::{check_all_respond, clock_wait};
+use super::confirm::Changed;
 use super::follow::{self, check_follower};
 use super::record::is_live;
 use super::roles;
-use crate::controller::Controller;
+use crate::api::Api;
 
-/// The map and the record after a step.
-type Changed = (v1::ShardMap, StandbyRecord);
-
-impl Controller {
+impl Api<'_> {
     /// Returns the cluster's role and record.
     pub(crate) async fn get_standby(&self) -> Result<v1::GetStandbyResponse, Fault> {
         Ok(v1::GetStandbyResponse { state: Some(state_of(self.records.load_standby().await?)) })
+    }
+
+    /// Answers a node's question: with nothing if the node may serve, or else
+    /// with the encoded map. The error is retryable.
+    pub(crate) fn answer_look(&self) -> Result<Vec<u8>, Fault> {
+        if let Some(map) =
+            self.controller.map.current().filter(|map| map.role() != ClusterRole::Primary)
+        {
+            return Ok(map.to_proto().encode_to_vec());
+        }
+        match self.controller.standby.is_clear_or_look() {
+            true => Ok(Vec::new()),
+            false => Err(Fault::new(Reason::NoQuorum, "the controller looks for a successor")),
+        }
     }
 
     /// Performs one step.
@@ -56,7 +67,9 @@ impl Controller {
                 self.records.change_standby(|all, it| roles::abort(&all.map, it, attempt)).await?
             }
             Step::Retire(step) => self.retire_primary(&step, before).await?,
-            Step::Reopen(0) if roles::is_superseded(&before.1) => self.reinstate().await?,
+            Step::Reopen(0) if roles::is_superseded(&before.1) => {
+                self.controller.reinstate().await?
+            }
             Step::Reopen(attempt) => {
                 let changing =
                     self.records.change_standby(|all, it| roles::reopen(&mut all.map, it, attempt));
@@ -101,37 +114,20 @@ impl Controller {
         // An invalid URL may be long, or hold credentials.
         let url = BucketUrl::parse(&step.url).map(|url| url.to_string()).unwrap_or_default();
         let step = v1::FollowStep { url, ..step };
-        let responsive = self.restore.responsive_nodes().await?;
+        let responsive = self.controller.restore.responsive_nodes().await?;
         let changing =
             self.records.change_standby(|all, it| follow::follow(&mut all.map, it, fence, &step));
         let changed = changing.await?;
-        self.confirm_map(&changed.0, &responsive).await?;
+        self.controller.confirm_map(&changed.0, &responsive).await?;
         Ok(changed)
     }
 
     async fn mirror_keyspaces(&self, fence: u64, step: &v1::MirrorStep) -> Result<Changed, Fault> {
-        let responsive = self.restore.responsive_nodes().await?;
+        let responsive = self.controller.restore.responsive_nodes().await?;
         let changing = self.records.change_standby(|all, it| follow::mirror(all, it, fence, step));
         let changed = changing.await?;
-        self.confirm_map(&changed.0, &responsive).await?;
+        self.controller.confirm_map(&changed.0, &responsive).await?;
         Ok(changed)
-    }
-
-    /// Returns once the `responsive` nodes have stored the map, and no write that they admitted
-    /// under an older one can be applied. The error is retryable.
-    async fn confirm_map(
-        &self,
-        map: &v1::ShardMap,
-        responsive: &BTreeSet<u64>,
-    ) -> Result<(), Fault> {
-        self.restore.drain_older_requests(map, responsive, 0).await.map_err(unconfirmed)
-    }
-
-    /// Fixes a version of at least `from` on all shards. The error is retryable.
-    async fn fix_on_all_shards(&self, from: u64) -> Result<u64, Fault> {
-        let data_plane = self.restore.started_data_plane().map_err(unconfirmed)?;
-        let fixed = data_plane.fix_version(Vec::new(), from).await;
-        Ok(fixed.map_err(|fault| unconfirmed(fault.message))?.version)
     }
 
     async fn open_standby(
@@ -149,9 +145,9 @@ impl Controller {
         // First, so that no node serves the keys under the standby's own policy.
         if let Some(policy) = step.policy {
             let ids = map.keyspaces.iter().filter(|it| is_live(it)).map(|it| it.id).collect();
-            self.access.adopt_policy(policy, ids).await?;
+            self.controller.access.adopt_policy(policy, ids).await?;
         }
-        let version = self.fix_on_all_shards(HybridTime::at_ms(opening_ms).0).await?;
+        let version = self.controller.fix_on_all_shards(HybridTime::at_ms(opening_ms).0).await?;
         let changing = self.records.change_standby(|all, it| roles::open(all, it, fence, version));
         let changed = changing.await?;
         tracing::warn!(primary = changed.0.continues.as_str(), "the standby was promoted");
@@ -164,7 +160,7 @@ impl Controller {
         step: &v1::RetireStep,
         (map, record): Changed,
     ) -> Result<Changed, Fault> {
-        let responsive = self.restore.responsive_nodes().await?;
+        let responsive = self.controller.restore.responsive_nodes().await?;
         let is_confirmed = record.retirement.is_some_and(|it| it.final_version != 0);
         if !is_confirmed {
             check_all_respond(&map, &responsive)?;
@@ -175,26 +171,8 @@ impl Controller {
             return Ok(changed);
         }
         check_all_respond(&changed.0, &responsive)?;
-        self.confirm_retirement(&changed.0, step.attempt, &responsive).await
+        self.controller.confirm_retirement(&changed.0, step.attempt, &responsive).await
     }
-
-    /// Stops the writes of a retired cluster, and records a version above all of them.
-    pub(super) async fn confirm_retirement(
-        &self,
-        map: &v1::ShardMap,
-        attempt: u64,
-        responsive: &BTreeSet<u64>,
-    ) -> Result<Changed, Fault> {
-        self.confirm_map(map, responsive).await?;
-        let version = self.fix_on_all_shards(0).await?;
-        tracing::warn!(version, "the cluster is retired, and serves no clients");
-        self.records.change_standby(|_, it| roles::confirm(it, attempt, version)).await
-    }
-}
-
-fn unconfirmed(why: String) -> Fault {
-    let message = format!("not all nodes and shards have confirmed the step, so try again: {why}");
-    Fault::new(Reason::OutcomeUnknown, message)
 }
 
 fn check_erasures(erasures: &[v1::Erasure]) -> Result<(), Fault> {

@@ -3,18 +3,15 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::v1::{self, ClusterRole, StandbyRecord};
 use coracle_raft::clock::HybridTime;
 use coracle_server_base::metrics::Metrics;
-use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::roles;
 use crate::backup::{Backups, MARKER_WAIT};
@@ -32,23 +29,20 @@ const BEHIND_AFTER_MS: u64 = 60_000;
 pub(crate) struct StandbyWatch {
     metrics: Arc<Metrics>,
     warning: Mutex<Option<v1::NodeProblem>>,
-    /// When this node, as the controller, last found no successor or had waited long enough for the
+    /// When the controller last found no successor or had waited long enough for the
     /// bucket. `None` once it has found one.
     cleared_at: Mutex<Option<Instant>>,
     /// Held while a superseded cluster's retirement is completed or taken back.
     retiring: tokio::sync::Mutex<()>,
     /// Starts the next round early.
     asked: Notify,
-    /// Whether the gate has missed a majority of the meta group, and not yet acted on its return.
-    pub(super) lacked_majority: AtomicBool,
 }
 
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
         let (cleared_at, asked) = (Mutex::default(), Notify::new());
-        let lacked_majority = AtomicBool::new(false);
         let (warning, retiring) = (Mutex::default(), tokio::sync::Mutex::new(()));
-        StandbyWatch { metrics, warning, cleared_at, retiring, asked, lacked_majority }
+        StandbyWatch { metrics, warning, cleared_at, retiring, asked }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
@@ -61,7 +55,7 @@ impl StandbyWatch {
     }
 
     /// Sets the gauge and the warning for the standby of a primary, or clears them.
-    fn report(&self, standby: Option<(&str, &StandbyRecord)>, now_ms: u64) {
+    pub(crate) fn report(&self, standby: Option<(&str, &StandbyRecord)>, now_ms: u64) {
         let gauge = &self.metrics.standby_applied;
         gauge.retain(|_| standby.is_some());
         if let Some((primary, record)) = standby {
@@ -73,27 +67,24 @@ impl StandbyWatch {
 
 impl Controller {
     /// Returns the warning about a standby that is behind, or about a cluster that has retired
-    /// without a switchover, if this node is its controller.
+    /// without a switchover.
     pub fn standby_warning(&self) -> Option<v1::NodeProblem> {
         self.standby.warning.lock().clone()
     }
 
-    /// Runs the gate and the rounds until `stop`. The rounds act only on the controller.
-    pub(crate) async fn watch_role(&self, stop: &CancellationToken) {
-        let rounds = async {
-            let mut has_failed = false;
-            loop {
-                let _ = timeout(INTERVAL, self.standby.asked.notified()).await;
-                self.report_standby().await;
-                let result = self.look_for_successor().await;
-                self.rounds.record("check whether a standby has taken over", &result);
-                if let (Err(fault), false) = (&result, has_failed) {
-                    tracing::warn!(%fault, "cannot check whether a standby has taken over");
-                }
-                has_failed = result.is_err();
+    /// Runs the rounds, the first one at once: nodes may be waiting for it.
+    pub(crate) async fn watch_role(&self) {
+        let mut has_failed = false;
+        loop {
+            self.report_standby().await;
+            let result = self.look_for_successor().await;
+            self.rounds.record("check whether a standby has taken over", &result);
+            if let (Err(fault), false) = (&result, has_failed) {
+                tracing::warn!(%fault, "cannot check whether a standby has taken over");
             }
-        };
-        stop.run_until_cancelled(Box::pin(join(rounds, self.run_gate()))).await;
+            has_failed = result.is_err();
+            let _ = timeout(INTERVAL, self.standby.asked.notified()).await;
+        }
     }
 
     fn cached_role(&self) -> Option<ClusterRole> {
@@ -113,7 +104,7 @@ impl Controller {
     }
 
     async fn look_for_successor(&self) -> Result<(), Fault> {
-        if !self.leads_meta() || self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
+        if self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
             return Ok(());
         }
         let backups = self.backup.record_has_deltas().await?;

@@ -12,7 +12,6 @@ use coracle_backup::{BucketUrl, Keys, MemoryBuckets, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, UploadState};
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::META_SHARD;
 use coracle_proto::v1;
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::host::Host;
@@ -30,14 +29,14 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::controller::{Controller, create_command};
+use crate::controller::{Controller, Leader};
 use crate::fake_cluster::{Answered, FirstNode, ScriptedPeers, start_host};
 use crate::node_backup::{Uploader, UploaderParts};
+use crate::plane::ControlPlane;
 use crate::records::Records;
-use crate::{ControllerParts, DataPlane, FixedArc, FixedRing};
+use crate::{ControlParts, DataPlane, FixedArc, FixedRing};
 
 /// The URL that the nodes allow.
 pub(super) const ALLOWED: &str = "s3://bucket/prod";
@@ -145,6 +144,10 @@ impl DataPlane for Nodes {
     fn store_map(&self) -> BoxFuture<'static, Result<(), String>> {
         ready(Ok(())).boxed()
     }
+
+    fn delete_keys<'a>(&self, _: String, _: &'a mut Bytes) -> BoxFuture<'a, Result<(), Fault>> {
+        ready(Ok(())).boxed()
+    }
 }
 
 fn first_map() -> v1::ShardMap {
@@ -157,18 +160,18 @@ fn first_map() -> v1::ShardMap {
 }
 
 /// Builds the successor of a controller, which knows only the records and the map.
-pub(super) fn next_controller(previous: &Controller, nodes: &Arc<Nodes>) -> Controller {
-    let Controller { host, records, map, exec, .. } = previous;
-    new_controller(nodes, host.clone(), records.clone(), map.clone(), exec.clone())
+pub(super) fn next_controller(previous: &Leader, nodes: &Arc<Nodes>) -> Leader {
+    let Controller { host, records, map, exec, .. } = &**previous;
+    Leader::new(new_plane(nodes, host.clone(), records.clone(), map.clone(), exec.clone()))
 }
 
-fn new_controller(
+fn new_plane(
     nodes: &Arc<Nodes>,
     host: Arc<Host>,
     records: Arc<Records>,
     map: Arc<MapCache>,
     exec: Arc<dyn Exec>,
-) -> Controller {
+) -> ControlPlane {
     let metrics = Metrics::new(&Build::default());
     let uploader = Uploader::start(UploaderParts {
         host: host.clone(),
@@ -191,7 +194,7 @@ fn new_controller(
         stop: CancellationToken::new(),
     });
     let access = AccessParts::plain(Arc::new(FaultyFs::new(3)), exec.clone(), "/".into());
-    let controller = Controller::new(ControllerParts {
+    let plane = ControlPlane::new(ControlParts {
         host,
         records,
         map,
@@ -206,27 +209,17 @@ fn new_controller(
         uploader: uploader.expect("no earlier uploads"),
         metrics,
     });
-    controller.set_data_plane(nodes.clone());
-    controller
+    plane.set_data_plane(nodes.clone());
+    plane
 }
 
 /// Starts the controller, without its loops.
-pub(super) async fn start() -> (Controller, Arc<Nodes>) {
+pub(super) async fn start() -> (Leader, Arc<Nodes>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let (host, nodes) = (start_host(exec.clone()).await, Arc::<Nodes>::default());
     let records = Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7));
-    let controller = new_controller(&nodes, host, records, MapCache::new(), exec);
-    let map = first_map();
-    let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
-    controller.create_replica(create).await.expect("a new replica");
-    let elected = async {
-        // The leader writes the descriptor first, and refuses the map until then.
-        while controller.host.group(META_SHARD).and_then(|meta| meta.descriptor()).is_none() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, elected).await.expect("a sole voter elects itself");
-    controller.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
+    let (plane, map) = (new_plane(&nodes, host, records, MapCache::new(), exec), first_map());
+    let controller = Leader::elect(plane, &map).await;
     controller.map.update_from_proto(&map).expect("a valid map");
     (controller, nodes)
 }

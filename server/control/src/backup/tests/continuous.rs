@@ -13,8 +13,8 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::testing::WallClock;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
@@ -23,8 +23,7 @@ use super::cluster::{ALLOWED, Nodes, next_controller, start};
 use super::{backup, complete, create, run_until, single};
 use crate::backup::piece::{BYTES_MAX, Piece};
 use crate::backup::record::Backups;
-use crate::backup::testing::keyspace;
-use crate::controller::Controller;
+use crate::controller::Leader;
 use crate::{ChangeFeed, FeedPlace, KeyspaceArc};
 
 const USERS: u32 = 2;
@@ -92,7 +91,7 @@ pub(super) fn continuous(name: &str) -> v1::BackupSettings {
 }
 
 /// Raises the active version, and creates the keyspace.
-pub(super) async fn finalize(controller: &Controller) {
+pub(super) async fn finalize(controller: &Leader) {
     let changed = controller.records.change(|map, _| {
         map.active_version = formats::FULLER_RECORDS;
         let kind = Some(v1::entity_rule::Kind::Whole(v1::WholeKey {}));
@@ -104,9 +103,9 @@ pub(super) async fn finalize(controller: &Controller) {
 }
 
 /// Starts a controller whose continuous backup has a complete base.
-pub(super) async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
+pub(super) async fn backed_up() -> (Leader, Arc<Nodes>, Arc<Feed>) {
     let ((controller, nodes), feed) = (start().await, Arc::new(Feed::default()));
-    controller.backup.set_change_feed(feed.clone());
+    controller.plane.set_change_feed(feed.clone());
     finalize(&controller).await;
     create(&controller, continuous("main")).await.unwrap();
     complete(&controller).await;
@@ -114,7 +113,7 @@ pub(super) async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
     (controller, nodes, feed)
 }
 
-pub(super) async fn chain(controller: &Controller) -> peer::DeltaChain {
+pub(super) async fn chain(controller: &Leader) -> peer::DeltaChain {
     controller.backup.load_backups().await.unwrap().entries["main"].chain.clone()
 }
 
@@ -130,7 +129,7 @@ async fn series(nodes: &Nodes) -> Series {
 
 /// Checks that the bucket has exactly the feed's changes up to the cursor. Returns how many deltas
 /// hold them.
-pub(super) async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &Feed) -> usize {
+pub(super) async fn check_chain(controller: &Leader, nodes: &Nodes, feed: &Feed) -> usize {
     let (recorded, series) = (chain(controller).await, series(nodes).await);
     let chain = series.chain(recorded.began, recorded.cursor).await.unwrap();
     assert_eq!((chain.end, &chain.hole), (recorded.cursor, &None));
@@ -163,10 +162,10 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
     run_until(&controller, has_failed).await;
     let cursor = chain(&controller).await.cursor;
     assert!(cursor < first, "the cursor waits for the put");
-    assert_eq!(controller.backup_cursor().await.unwrap(), Some(cursor));
+    assert_eq!(controller.plane.backup_cursor().await.unwrap(), Some(cursor));
 
     let controller = next_controller(&controller, &nodes);
-    controller.backup.set_change_feed(feed.clone());
+    controller.plane.set_change_feed(feed.clone());
     nodes.buckets.set_unavailable(false);
     nodes.buckets.lose_put_answers(1);
     let last = soon().max(first + 3);
@@ -300,7 +299,7 @@ async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request
     }
     let end = v1::EndBackupRequest { name: "second".to_owned() };
     controller.backup.end_backup(end).await.unwrap();
-    assert_eq!(controller.backup_cursor().await.unwrap(), None, "the holds end");
+    assert_eq!(controller.plane.backup_cursor().await.unwrap(), None, "the holds end");
 }
 
 #[tokio::test]

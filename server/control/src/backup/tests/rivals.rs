@@ -85,7 +85,7 @@ async fn a_delta_whose_end_was_never_recorded_stops_no_controller() {
     let later = soon();
     put_delta(&nodes, &series, cursor, later).await;
     let controller = next_controller(&controller, &nodes);
-    controller.backup.set_change_feed(feed.clone());
+    controller.plane.set_change_feed(feed.clone());
     feed.write(later + 1, Some("kept".into()));
     run_until(&controller, async || chain(&controller).await.cursor > later).await;
     check_chain(&controller, &nodes, &feed).await;

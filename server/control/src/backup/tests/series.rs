@@ -14,24 +14,24 @@ use coracle_proto::v1::{self, ClusterRole};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::testing::WallClock;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::cluster::{ALLOWED, Nodes, next_controller, start};
 use super::continuous::{Feed, backed_up, chain, continuous, finalize, soon};
 use super::{backup, complete, create, latest, run_until, single};
+use crate::api::Api;
 use crate::backup::record::{Backups, Entry};
-use crate::controller::Controller;
+use crate::controller::Leader;
 use crate::recovery::Plan;
 
 pub(super) fn bucket(nodes: &Nodes, name: &str) -> Arc<dyn Bucket> {
     nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join(name)).unwrap()
 }
 
-pub(super) async fn entry(controller: &Controller, name: &str) -> Entry {
+pub(super) async fn entry(controller: &Leader, name: &str) -> Entry {
     controller.backup.load_backups().await.unwrap().entries[name].clone()
 }
 
-pub(super) async fn series_of(controller: &Controller, name: &str) -> String {
+pub(super) async fn series_of(controller: &Leader, name: &str) -> String {
     entry(controller, name).await.series(controller.map.current().unwrap().cluster_id())
 }
 
@@ -51,20 +51,20 @@ pub(super) fn contents(nodes: &Nodes, series: &str) -> BTreeMap<String, Bytes> {
 }
 
 /// Like [`run_until`], with the search for markers and the gate.
-async fn watch_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
-    let stop = CancellationToken::new();
+async fn watch_until(controller: &Leader, reached: impl AsyncFn() -> bool) {
     tokio::select! {
-        () = controller.watch_role(&stop) => panic!("the loop never ends"),
+        () = controller.watch_role() => panic!("the loop never ends"),
+        () = controller.plane.run_gate() => panic!("the loop never ends"),
         () = run_until(controller, reached) => {}
     }
 }
 
-async fn successor(controller: &Controller) -> Option<String> {
+async fn successor(controller: &Leader) -> Option<String> {
     let backups = controller.backup.load_backups().await.unwrap();
     controller.backup.find_successor(&backups).await.unwrap()
 }
 
-async fn end(controller: &Controller) {
+async fn end(controller: &Leader) {
     controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
 }
 
@@ -72,12 +72,12 @@ pub(super) fn scheduled() -> v1::BackupSettings {
     v1::BackupSettings { every_ms: 3_600_000, keep_ms: 86_400_000, ..single() }
 }
 
-fn role(controller: &Controller) -> ClusterRole {
+fn role(controller: &Leader) -> ClusterRole {
     controller.map.current().unwrap().role()
 }
 
 /// Records that n2 is lost, and that n3 has the writes up to version 7.
-async fn recover(controller: &Controller) -> u64 {
+async fn recover(controller: &Leader) -> u64 {
     let survivor =
         |shard| v1::Survivor { shard, node: 3, replica: shard * 10 + 3, start: 0, end: 0 };
     let plan = Plan::new(v1::RecoveryPlan {
@@ -96,7 +96,7 @@ async fn recover(controller: &Controller) -> u64 {
 }
 
 /// Ends the series of `main` as a recovery without n1 does. Returns the series of that recovery.
-async fn recover_elsewhere(controller: &Controller, nodes: &Nodes) -> String {
+async fn recover_elsewhere(controller: &Leader, nodes: &Nodes) -> String {
     let cluster_id = controller.map.current().unwrap().cluster_id().to_owned();
     let series = layout::series(entry(controller, "main").await.created_ms + 1_000, &cluster_id);
     let recovery = Some(Recovery { series: series.clone(), lost: vec![1], ..Recovery::default() });
@@ -243,7 +243,7 @@ async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next
     assert!(waiting.is_running() && waiting.job.version == 0 && waiting.complete.is_none());
 
     let controller = next_controller(&controller, &nodes);
-    controller.backup.set_change_feed(feed.clone());
+    controller.plane.set_change_feed(feed.clone());
     nodes.buckets.set_unavailable(false);
     assert!(complete(&controller).await.version >= lost_before);
     let new = series_of(&controller, "main").await;
@@ -313,7 +313,7 @@ async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
     let (controller, nodes, _feed) = backed_up().await;
     recover_elsewhere(&controller, &nodes).await;
     nodes.buckets.set_delay(Duration::from_millis(200));
-    controller.hold_requests();
+    controller.plane.hold_requests();
     let is_released = async || {
         assert!(controller.map.current().unwrap().check_primary().is_err());
         !controller.map.is_held()
@@ -329,12 +329,15 @@ async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_br
     for delay_ms in [300, 3_600_000] {
         nodes.buckets.set_delay(Duration::from_millis(delay_ms));
         let controller = next_controller(&controller, &nodes);
-        controller.hold_requests();
+        controller.plane.hold_requests();
         assert!(!serves().await);
         watch_until(&controller, async || serves().await).await;
         let began = Instant::now();
         let has_searched_again = async || {
-            assert!(controller.answer_look().is_ok(), "a node that restarts now would wait");
+            assert!(
+                Api::new(&controller).answer_look().is_ok(),
+                "a node that restarts now would wait"
+            );
             began.elapsed() > Duration::from_millis(2_500)
         };
         watch_until(&controller, has_searched_again).await;
@@ -342,14 +345,14 @@ async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_br
 
     end(&controller).await;
     watch_until(&controller, async || !controller.map.current().unwrap().has_deltas()).await;
-    controller.hold_requests();
+    controller.plane.hold_requests();
     assert!(serves().await);
 }
 
 #[tokio::test]
 async fn the_marker_of_a_drill_stays_behind_when_a_backup_becomes_continuous() {
     let (controller, nodes) = start().await;
-    controller.backup.set_change_feed(Arc::new(Feed::default()));
+    controller.plane.set_change_feed(Arc::new(Feed::default()));
     finalize(&controller).await;
     create(&controller, scheduled()).await.unwrap();
     complete(&controller).await;
@@ -368,7 +371,7 @@ async fn a_cluster_that_was_retired_by_mistake_warns_and_reopens_once_the_marker
     watch_until(&controller, async || controller.standby_warning().is_some()).await;
     let reopen = async || {
         let request = v1::ChangeStandbyRequest { fence: 0, step: Some(Step::Reopen(0)) };
-        controller.change_standby(request).await
+        Api::new(&controller).change_standby(request).await
     };
     let (marker, refusal) = (format!("{old}/successor.crb"), reopen().await.unwrap_err());
     assert!(refusal.message.contains(&marker), "{refusal}");

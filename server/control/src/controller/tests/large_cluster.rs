@@ -9,15 +9,14 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Reason;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::{size, testing};
-use futures_util::future::join;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use super::{member, start_with};
-use crate::controller::{Controller, RECONCILE_INTERVAL};
-use crate::fake_cluster::{Answered, ScriptedPeers, known_node};
+use crate::agent::RECONCILE_INTERVAL;
+use crate::controller::Leader;
+use crate::fake_cluster::{Answered, ScriptedPeers};
 
 /// The last node, and the last shard. The meta group is on n1; each other node has the sole voter
 /// of the shard with its id.
@@ -68,7 +67,7 @@ impl ScriptedPeers for Fleet {
     }
 }
 
-async fn start_large() -> (Controller, Arc<Fleet>) {
+async fn start_large() -> (Leader, Arc<Fleet>) {
     let meta = v1::Shard { epoch: 1, replicas: vec![testing::voter(1, 1)], ..Default::default() };
     let shards = (2..=LAST).map(|id| v1::Shard {
         id,
@@ -100,7 +99,7 @@ async fn records_replace_another_cached_map_of_their_epoch() {
     other.nodes[1].weight = 7;
     for _ in 0..3 {
         controller.map.update_from_proto(&other).expect("a valid map");
-        controller.cache_recorded_map(&records, &mut merged).expect("a valid map");
+        controller.nodes.local.cache_recorded_map(&records, &mut merged).expect("a valid map");
         assert_eq!(controller.map.current().expect("a map").to_proto().nodes, records.map.nodes);
     }
 }
@@ -115,7 +114,10 @@ async fn node_beyond_the_limit_is_told_why_it_is_refused() {
     });
     filled.await.expect("within the limit");
     let from = peer::KnownNode { peer_address: "new:7500".to_owned(), ..known_node(0) };
-    let done = controller.handle_join(peer::Join { from: Some(from), slot: None }).await;
+    let done = controller
+        .plane
+        .handle_command(Kind::Join(peer::Join { from: Some(from), slot: None }))
+        .await;
     assert!(done.error.contains("1001 nodes, at most 1000"), "{done:?}");
     assert_eq!(done.reason, Reason::Conflict.as_str(), "or the node would not log it");
 }
@@ -151,10 +153,8 @@ async fn resting_controller_questions_only_changed_groups_and_still_plans() {
         };
         until("a move off n2 is planned", is_planned).await;
     };
-    let stop = CancellationToken::new();
-    let loops = join(controller.reconcile(stop.clone()), controller.run_control_loops(stop));
     tokio::select! {
-        _ = loops => panic!("the loops never end"),
+        () = controller.run() => panic!("the loops never end"),
         () = checks => {}
     }
 }

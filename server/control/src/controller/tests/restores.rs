@@ -1,15 +1,17 @@
 //! Runs restores through a real controller and meta group, with fake peers and a fake data plane.
 
+use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_raft::clock::HybridTime;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use peer::backup_call::Kind as Call;
 use peer::elastic::Kind as Asked;
 use v1::{OperationControl, OperationState, RestoreStep};
 
 use super::*;
-use crate::FixedRing;
+use crate::{DataPlane, FixedRing};
 
 /// Version of the backup.
 const VERSION: u64 = 1_000_000 << 16;
@@ -75,15 +77,19 @@ impl DataPlane for Cluster {
         self.steps.lock().push("store".to_owned());
         std::future::ready(Ok(())).boxed()
     }
+
+    fn delete_keys<'a>(&self, _: String, _: &'a mut Bytes) -> BoxFuture<'a, Result<(), Fault>> {
+        std::future::ready(Ok(())).boxed()
+    }
 }
 
 /// Starts a cluster that continues another one, and has the open keyspace `default`.
-async fn start_cluster() -> (Controller, Arc<Cluster>) {
+async fn start_cluster() -> (Leader, Arc<Cluster>) {
     let keyspaces = vec![v1::Keyspace { id: 1, ..keyspace("default") }];
     let map = v1::ShardMap { keyspaces, continues: "lost".to_owned(), ..first_map() };
     let cluster = Arc::new(Cluster::default());
     let (controller, _) = start_with(map, cluster.clone()).await;
-    controller.set_data_plane(cluster.clone());
+    controller.plane.set_data_plane(cluster.clone());
     (controller, cluster)
 }
 
@@ -105,10 +111,10 @@ fn request(name: &str, fence: u64) -> v1::BeginRestoreRequest {
 
 /// Sends a command once, as another node would.
 async fn send<A: Message + Default>(
-    controller: &Controller,
+    controller: &Leader,
     command: Kind,
 ) -> Result<A, peer::CommandDone> {
-    let done = controller.handle_command(command).await;
+    let done = controller.plane.handle_command(command).await;
     if done.error.is_empty() { Ok(A::decode(done.body).expect("a response")) } else { Err(done) }
 }
 
@@ -122,24 +128,24 @@ fn admin(kind: fn(Bytes) -> Asked, request: &impl Message) -> Kind {
 }
 
 async fn begin(
-    controller: &Controller,
+    controller: &Leader,
     request: &v1::BeginRestoreRequest,
 ) -> Result<v1::BeginRestoreResponse, peer::CommandDone> {
     send(controller, call(Call::BeginRestore, request)).await
 }
 
-async fn report(controller: &Controller, step: RestoreStep, request: v1::UpdateRestoreRequest) {
+async fn report(controller: &Leader, step: RestoreStep, request: v1::UpdateRestoreRequest) {
     let request = v1::UpdateRestoreRequest { id: 1, step: step.into(), ..request };
     let sent = send::<v1::UpdateRestoreResponse>(controller, call(Call::UpdateRestore, &request));
     sent.await.expect("the run is current");
 }
 
-async fn jobs(controller: &Controller, id: u64) -> Vec<v1::Job> {
+async fn jobs(controller: &Leader, id: u64) -> Vec<v1::Job> {
     let command = admin(Asked::Operations, &v1::ListOperationsRequest { id });
     send::<v1::ListOperationsResponse>(controller, command).await.expect("a list").jobs
 }
 
-async fn recorded_map(controller: &Controller) -> v1::ShardMap {
+async fn recorded_map(controller: &Leader) -> v1::ShardMap {
     controller.records.load().await.expect("meta leader").map
 }
 
@@ -274,7 +280,11 @@ async fn deletion_ends_a_restore_and_frees_the_name_once_all_nodes_see_it() {
     *cluster.down.lock() = 4;
     let delete = v1::DeleteKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
     assert_eq!(
-        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await.error,
+        controller
+            .plane
+            .handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into()))
+            .await
+            .error,
         ""
     );
     assert_eq!(jobs(&controller, 1).await[0].message, "keyspace orders was deleted");
@@ -311,17 +321,17 @@ async fn a_cluster_that_began_closed_gets_its_first_keyspaces_from_a_restore() {
     let cluster = Arc::new(Cluster::default());
     let (controller, _) =
         start_with(v1::ShardMap { keyspaces, ..first_map() }, cluster.clone()).await;
-    controller.set_data_plane(cluster);
+    controller.plane.set_data_plane(cluster);
     let name = "queues".to_owned();
     let create = v1::CreateKeyspaceRequest { name, validate_only: true, ..Default::default() };
     let create = Bytes::from(create.encode_to_vec());
     assert_eq!(
-        controller.handle_command(Kind::CreateKeyspace(create.clone())).await.reason,
+        controller.plane.handle_command(Kind::CreateKeyspace(create.clone())).await.reason,
         "KEYSPACE_CLOSED"
     );
     begin(&controller, &request("default", 5)).await.unwrap();
     assert_ne!(
-        controller.handle_command(Kind::CreateKeyspace(create)).await.reason,
+        controller.plane.handle_command(Kind::CreateKeyspace(create)).await.reason,
         "KEYSPACE_CLOSED"
     );
 }

@@ -1,5 +1,6 @@
 //! Tests what a real controller refuses before a promotion, and once its cluster is retired.
 
+use bytes::Bytes;
 use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason};
 use peer::access_call::Kind as Call;
@@ -8,6 +9,7 @@ use v1::change_policy_request::Change;
 use v1::change_standby_request::Step;
 
 use super::*;
+use crate::api::Api;
 
 /// The fence of the standby's follower.
 const FENCE: u64 = 10;
@@ -28,7 +30,7 @@ impl ScriptedPeers for Certified {
     }
 }
 
-async fn start_standby() -> Controller {
+async fn start_standby() -> Leader {
     let (role, active_version) = (ClusterRole::Standby.into(), formats::FULLER_RECORDS);
     let map = v1::ShardMap { role, active_version, ..first_map() };
     let (controller, _) = start_with(map.clone(), Arc::new(Certified)).await;
@@ -36,8 +38,10 @@ async fn start_standby() -> Controller {
     controller
 }
 
-async fn perform(controller: &Controller, step: Step) -> Result<v1::ChangeStandbyResponse, Fault> {
-    controller.change_standby(v1::ChangeStandbyRequest { fence: FENCE, step: Some(step) }).await
+async fn perform(controller: &Leader, step: Step) -> Result<v1::ChangeStandbyResponse, Fault> {
+    Api::new(controller)
+        .change_standby(v1::ChangeStandbyRequest { fence: FENCE, step: Some(step) })
+        .await
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ impl Controller {
     pub(super) fn refresh_observed(&self, map: &v1::ShardMap, state: &mut Reconciler) {
         let mut observed = self.observed.lock();
         for node in &map.nodes {
-            let age = self.commands.since_contact(NodeId(node.id));
+            let age = self.nodes.commands.since_contact(NodeId(node.id));
             match observed.is_reachable(node.id, age, Instant::now()) {
                 true => drop(state.no_contact.remove(&node.id)),
                 false => drop(state.no_contact.entry(node.id).or_insert_with(Instant::now)),
@@ -28,7 +28,11 @@ impl Controller {
         observed.prune(map);
         observed.note_dropped(map);
         let is_new = |node: u64| {
-            self.commands.known_nodes().iter().any(|it| it.node == node && it.start_count == 1)
+            self.nodes
+                .commands
+                .known_nodes()
+                .iter()
+                .any(|it| it.node == node && it.start_count == 1)
         };
         observed.note_replaced(map, is_new, Instant::now());
         // Rediscover the leaders of these shards.

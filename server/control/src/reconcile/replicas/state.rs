@@ -22,7 +22,7 @@ const REST: Duration = Duration::from_secs(1);
 /// Time for which a joining replica's node may be unreachable before another node is tried.
 pub(super) const GRACE: Duration = Duration::from_secs(60);
 
-/// In-memory reconciliation state. Reset when this node loses meta leadership.
+/// In-memory reconciliation state.
 #[derive(Default)]
 pub(super) struct Reconciler {
     /// Replicas whose creation was acknowledged.

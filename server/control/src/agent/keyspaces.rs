@@ -7,26 +7,17 @@ use std::collections::BTreeMap;
 
 use coracle_proto::shard_map::{META_SHARD, ShardId};
 use coracle_raft::raft_status::RaftRole;
-use futures_util::future::BoxFuture;
-use tokio_util::sync::CancellationToken;
 
-use crate::controller::{Controller, RECONCILE_INTERVAL};
+use crate::agent::{Agent, RECONCILE_INTERVAL};
 use crate::keyspace_settings::{ADOPT_TIMEOUT, missing_settings};
 
-impl Controller {
+impl Agent {
     /// Proposes missing keyspace settings to every group that this node leads.
-    pub fn reconcile_keyspaces(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
-        Box::pin(self.reconcile_keyspaces_unboxed(stop))
-    }
-
-    async fn reconcile_keyspaces_unboxed(&self, stop: CancellationToken) {
+    pub(crate) async fn propagate_keyspaces(&self) {
         // Term and map epoch at which each group was last found up to date.
         let mut up_to_date: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.host.next_round(RECONCILE_INTERVAL) => {}
-            }
+            self.host.next_round(RECONCILE_INTERVAL).await;
             let Some(map) = self.map.current() else { continue };
             let groups = self.host.groups();
             let mut adopting = Vec::new();

@@ -1,11 +1,10 @@
-//! Executes the controller's membership commands and answers its probes.
-//!
-//! Handles `ChangeMembers`, `HandOver`, `DestroyReplica` and `Probe`.
+//! Creates and destroys replicas, changes a group's members and leader, and answers probes.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::shard_map::{META_SHARD, NodeId, ShardId};
 use coracle_proto::{peer, v1};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::host::ReplicaCondition;
 use coracle_raft::raft_status::RaftRole;
@@ -13,20 +12,40 @@ use coracle_raft::types::Role;
 use coracle_server_planner::replica_status::{ABSENT, DAMAGED};
 use coracle_storage::ReplicaId;
 use peer::MemberChange;
-use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::controller::{COMMAND_TIMEOUT, Controller};
-use crate::interfaces::CommandTarget;
+use crate::agent::Agent;
+use crate::interfaces::COMMAND_TIMEOUT;
+use crate::members::members;
 use crate::publisher::PUBLISH_TIMEOUT;
 use crate::reply::refused;
 use crate::reporter::{member_statuses, role};
 
-impl Controller {
+impl Agent {
+    /// Creates a local replica, and initializes its group if asked to. Idempotent.
+    pub(crate) async fn create_replica(&self, create: peer::CreateReplica) -> Result<(), String> {
+        let shard = v1::Shard::decode(create.descriptor).map_err(|error| error.to_string())?;
+        let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
+        let initial = Descriptor { shard: shard.id, arc, epoch: shard.epoch };
+        if !initial.is_valid() {
+            return Err(format!("invalid descriptor for s{}", shard.id));
+        }
+        let members: BTreeMap<u64, NodeId> =
+            shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
+        // The replica list of a forming shard never changes, so all replicas get the same entry 0.
+        let bootstrap = (shard.forming && !create.initialize).then(|| members.clone());
+        let group = self.host.create_with_members(ReplicaId(create.replica), initial, bootstrap);
+        let group = group.await.map_err(|error| error.to_string())?;
+        if create.initialize {
+            group.initialize(members).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
     /// Changes or just reads the membership of a group that this node leads. Replies with the
     /// resulting membership, confirmed by a quorum.
-    pub(crate) async fn change_members(&self, request: peer::ChangeMembers) -> peer::CommandDone {
+    pub(super) async fn change_members(&self, request: peer::ChangeMembers) -> peer::CommandDone {
         let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));
@@ -91,7 +110,7 @@ impl Controller {
     }
 
     /// Transfers a shard's leadership. Succeeds if this node no longer leads it.
-    pub(crate) async fn handle_transfer(&self, request: peer::HandOver) -> Result<(), String> {
+    pub(super) async fn handle_transfer(&self, request: peer::HandOver) -> Result<(), String> {
         let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return Err(format!("shard {shard} has no replica on this node"));
@@ -111,38 +130,9 @@ impl Controller {
             .map_err(|error| format!("leadership transfer of shard {shard} failed: {error}"))
     }
 
-    pub(crate) async fn send_transfer(
-        &self,
-        node: NodeId,
-        transfer: peer::HandOver,
-    ) -> Result<(), String> {
-        if self.identity_store.is_local(node) {
-            return self.handle_transfer(transfer).await;
-        }
-        let kind = Kind::HandOver(transfer);
-        let reply = self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await?;
-        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
-    }
-
-    /// Asks a node to destroy a replica permanently.
-    pub(crate) async fn send_destroy(
-        &self,
-        node: u64,
-        destroy: peer::DestroyReplica,
-    ) -> Result<(), String> {
-        if self.identity_store.is_local(NodeId(node)) {
-            return self.handle_destroy(destroy).await;
-        }
-        let target = CommandTarget::Node(NodeId(node));
-        let kind = Kind::DestroyReplica(destroy);
-        // On a slow disk the deletion continues in the background, so other shards need not wait.
-        let reply = self.commands.command(target, kind, PUBLISH_TIMEOUT).await?;
-        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
-    }
-
     /// Destroys a local replica permanently. After a timeout the deletion continues and the caller
     /// retries.
-    pub(crate) async fn handle_destroy(&self, request: peer::DestroyReplica) -> Result<(), String> {
+    pub(super) async fn handle_destroy(&self, request: peer::DestroyReplica) -> Result<(), String> {
         let (shard, replica) = (ShardId(request.shard), ReplicaId(request.replica));
         let destroyed = self.host.destroy(shard, replica);
         match tokio::time::timeout(PUBLISH_TIMEOUT * 3 / 4, destroyed).await {
@@ -151,28 +141,8 @@ impl Controller {
         }
     }
 
-    /// Fetches a replica's status. Returns `None` if its node is starting or times out.
-    pub(crate) async fn probe(
-        &self,
-        shard: u64,
-        replica: v1::Replica,
-        timeout: Duration,
-    ) -> Option<v1::GroupStatus> {
-        let probe = peer::Probe { shard, replica: replica.id, ..Default::default() };
-        let local = self.identity_store.is_local(NodeId(replica.node));
-        let reply = match local {
-            true => self.handle_probe(probe),
-            false => {
-                let target = CommandTarget::Node(NodeId(replica.node));
-                self.commands.command(target, Kind::Probe(probe), timeout).await.ok()?
-            }
-        };
-        let status = v1::GroupStatus::decode(reply.body).ok()?;
-        (status.replica == replica.id).then_some(status)
-    }
-
     /// Replies with the requested replica status, node report or init plan.
-    pub(crate) fn handle_probe(&self, probe: peer::Probe) -> peer::CommandDone {
+    pub(super) fn handle_probe(&self, probe: peer::Probe) -> peer::CommandDone {
         if probe.node {
             let body = self.reporter.node_report().encode_to_vec().into();
             return peer::CommandDone { body, ..Default::default() };

@@ -6,15 +6,28 @@ use coracle_proto::shard_map::META_SHARD;
 use coracle_proto::{peer, v1};
 use prost::Message;
 
-use super::state::AccessControl;
-use crate::nodes::members;
+use crate::agent::Agent;
+use crate::members::members;
 
 /// How long a report waits for the policy to be stored, and again for size estimates. After it, the
 /// report shows the previous revision, or lacks the sizes.
 const DISK_WAIT: Duration = Duration::from_millis(700);
+/// Interval between counts of the nodes that share the limits.
+const SHARE_INTERVAL: Duration = Duration::from_millis(250);
 
-impl AccessControl {
-    pub(crate) async fn handle_access_update(
+impl Agent {
+    /// Gives this node an equal share of each limit, which it needs after a restart even without a
+    /// controller.
+    pub(crate) async fn share_limits(&self) {
+        loop {
+            tokio::time::sleep(SHARE_INTERVAL).await;
+            if let Some(map) = self.map.current() {
+                self.access.install(None, members(&map).len().max(1));
+            }
+        }
+    }
+
+    pub(super) async fn handle_access_update(
         &self,
         update: peer::AccessUpdate,
     ) -> Result<peer::AccessReport, String> {
@@ -63,5 +76,13 @@ impl AccessControl {
             }
         }
         sizes
+    }
+
+    /// Returns the policy of a new cluster. One that is secured from its start never serves a
+    /// caller without a grant.
+    pub(super) fn first_policy(&self) -> Option<v1::Policy> {
+        let enforced =
+            v1::Policy { revision: 1, mode: v1::AccessMode::Enforced.into(), ..Default::default() };
+        self.access.protection().requires_tls().then_some(enforced)
     }
 }

@@ -15,19 +15,19 @@ use peer::elastic::Kind as Elastic;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
-use crate::interfaces::{CommandError, CommandTarget};
-use crate::nodes;
+use crate::agent::RECONCILE_INTERVAL;
+use crate::interfaces::{COMMAND_TIMEOUT, CommandError, CommandTarget};
+use crate::plane::ControlPlane;
 use crate::reply::fault_of;
 
 /// Time after which a node that cannot reach the controller returns a refusal, so that the client
 /// can try another node within its timeout. A node that is silent for as long gets no command.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 
-impl Controller {
+impl ControlPlane {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
     /// if the change may have been applied.
-    pub(crate) async fn call_controller<A: Message + Default>(
+    pub(super) async fn call_controller<A: Message + Default>(
         &self,
         kind: Kind,
         deadline: Instant,
@@ -69,7 +69,7 @@ impl Controller {
                     }),
                     Some(leader) if Some(leader) != local_id => {
                         let target = CommandTarget::Node(leader);
-                        self.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
+                        self.nodes.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
                     }
                     _ => Ok(self.handle_command(kind.clone()).await),
                 }
@@ -89,7 +89,8 @@ impl Controller {
             let failure = outcome.annotate(refusal);
             redirect = (ask_node != 0).then_some(NodeId(ask_node));
             // By then the voters would have stopped following a controller that is down.
-            let is_cut_off = redirect.is_some_and(|node| !self.commands.has_contact_with(node));
+            let is_cut_off =
+                redirect.is_some_and(|node| !self.nodes.commands.has_contact_with(node));
             let is_futile = !outcome.unknown
                 && began.elapsed() >= ISOLATED_AFTER
                 && (is_cut_off || self.is_isolated());
@@ -103,7 +104,7 @@ impl Controller {
     /// Returns whether contact with a node has broken off.
     fn is_silent(&self, node: NodeId) -> bool {
         let limit = self.host.timing().stretch(ISOLATED_AFTER, 2);
-        self.commands.since_contact(node).is_some_and(|age| age >= limit)
+        self.nodes.commands.since_contact(node).is_some_and(|age| age >= limit)
     }
 
     /// Returns whether the meta group has voters on other nodes, and this node reaches none.
@@ -113,7 +114,7 @@ impl Controller {
         let voters = map.meta().voters().map(|replica| replica.node);
         let mut others = voters.filter(|node| Some(*node) != local_id).peekable();
         let is_silent =
-            |node| self.commands.since_contact(node).is_none_or(|age| age >= ISOLATED_AFTER);
+            |node| self.nodes.commands.since_contact(node).is_none_or(|age| age >= ISOLATED_AFTER);
         others.peek().is_some() && others.all(is_silent)
     }
 
@@ -121,20 +122,6 @@ impl Controller {
         let map = self.map.current()?;
         let voters: Vec<NodeId> = map.meta().voters().map(|replica| replica.node).collect();
         voters.get(attempt % voters.len().max(1)).copied()
-    }
-
-    /// Returns the meta group's leader according to the local replica or the cached map.
-    pub fn meta_leader(&self) -> Option<NodeId> {
-        nodes::meta_leader(&self.host, &self.map)
-    }
-
-    /// Sends a request about access control to the controller. Callable on any node.
-    pub async fn access_call<A: Message + Default>(
-        &self,
-        call: peer::AccessCall,
-        deadline: Instant,
-    ) -> Result<A, Fault> {
-        self.call_controller(Kind::AccessCall(call), deadline).await
     }
 }
 

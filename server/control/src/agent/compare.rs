@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::peer;
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::peer::compare::Kind as Step;
+use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, SYSTEM_KEYSPACE, ShardId};
 use coracle_proto::v1::{self, ReplicaVerdict};
 use coracle_raft::apply::history::RETENTION_MS;
 use coracle_raft::clock::HybridTime;
@@ -13,7 +15,8 @@ use coracle_raft::group::{Agreement, Group};
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
-use crate::controller::Controller;
+use crate::agent::Agent;
+use crate::reply::encoded;
 
 /// Time to fix a version. It ends before the command's timeout.
 const FIX_TIMEOUT: Duration = Duration::from_secs(4);
@@ -21,9 +24,21 @@ const FIX_TIMEOUT: Duration = Duration::from_secs(4);
 /// backups. In further ones, the checkpoints must be made within that history.
 const PINS_MAX: usize = 8;
 
-impl Controller {
+impl Agent {
+    /// Runs one step of a comparison.
+    pub(super) async fn handle_compare(&self, command: peer::Compare) -> Result<Bytes, String> {
+        match command.kind {
+            Some(Step::Fix(shard)) => self.fix_shard(shard).await.map(encoded),
+            Some(Step::Hash(request)) => self.hasher.poll(request).map(encoded),
+            Some(Step::Mark(mark)) => self.mark_replica(mark).map(encoded),
+            Some(Step::Request(_) | Step::Rebuild(_)) | None => {
+                Err("unknown cluster command".to_owned())
+            }
+        }
+    }
+
     /// Fixes the newest version of a shard through its local replica.
-    pub(super) async fn fix_shard(&self, shard: u64) -> Result<peer::FixedShard, String> {
+    async fn fix_shard(&self, shard: u64) -> Result<peer::FixedShard, String> {
         let group = self.host.group(ShardId(shard)).ok_or("the replica does not run")?;
         let deadline = Instant::now() + self.host.timing().stretch(FIX_TIMEOUT, 3);
         let fix = async {
@@ -42,7 +57,7 @@ impl Controller {
         let Some(map) = self.map.current() else { return };
         let until_ms = HybridTime(version).ms() + RETENTION_MS;
         let mut pins = Vec::new();
-        for keyspace in super::round::keyspaces(&map.to_proto()) {
+        for keyspace in compared_keyspaces(&map.to_proto()) {
             if keyspace.history_ms < RETENTION_MS && pins.len() < PINS_MAX {
                 pins.push(group.pin(Pin { keyspace: keyspace.id, version, until_ms }));
             }
@@ -51,7 +66,7 @@ impl Controller {
     }
 
     /// Applies the controller's mark to a local replica.
-    pub(super) fn mark_replica(&self, mark: peer::MarkReplica) -> Result<(), String> {
+    fn mark_replica(&self, mark: peer::MarkReplica) -> Result<(), String> {
         let group = self.host.group(ShardId(mark.shard));
         let group = group.filter(|group| group.replica().0 == mark.replica);
         let group = group.ok_or("the replica does not run")?;
@@ -68,7 +83,7 @@ impl Controller {
     }
 
     /// Returns the warning `replicas_differ` if it concerns a replica of this node.
-    pub fn difference_warning(&self) -> Option<v1::NodeProblem> {
+    pub(crate) fn difference_warning(&self) -> Option<v1::NodeProblem> {
         let (mut shards, mut details) = (Vec::new(), Vec::new());
         for group in self.host.groups() {
             let what = match group.agreement() {
@@ -88,4 +103,12 @@ impl Controller {
         let name = "replicas_differ".to_owned();
         Some(v1::NodeProblem { name, detail, next, shards, ..Default::default() })
     }
+}
+
+/// Lists the keyspaces that are compared.
+pub(crate) fn compared_keyspaces(map: &v1::ShardMap) -> Vec<v1::Keyspace> {
+    let has_user_data = |keyspace: &&v1::Keyspace| {
+        keyspace.id != SYSTEM_KEYSPACE.0 && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
+    };
+    map.keyspaces.iter().filter(has_user_data).cloned().collect()
 }

@@ -19,13 +19,13 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::controller::{COMMAND_TIMEOUT, Controller};
-use crate::interfaces::CommandTarget;
+use crate::agent::Agent;
+use crate::interfaces::{COMMAND_TIMEOUT, CommandTarget};
 use crate::reply::refused;
 
-impl Controller {
+impl Agent {
     /// Executes a reshape command on the local leader, or prepares a split on any replica.
-    pub(crate) async fn handle_reshape(&self, request: peer::Reshape) -> peer::CommandDone {
+    pub(super) async fn handle_reshape(&self, request: peer::Reshape) -> peer::CommandDone {
         let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));

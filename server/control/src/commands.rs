@@ -1,4 +1,0 @@
-//! Executes the controller's commands on the node that hosts the replica.
-
-mod membership;
-mod reshape;
