@@ -217,11 +217,6 @@ impl GroupState {
         self.merge.frozen.is_some()
     }
 
-    /// Returns whether the group has entity rules, which it gets with its first split or merge.
-    pub(crate) fn has_entity_rules(&self) -> bool {
-        !self.lineage.rules().keyspaces.is_empty()
-    }
-
     /// Returns the keyspaces whose entity rules are known.
     pub(crate) fn known_keyspaces(&self) -> &BTreeMap<u32, EntityRule> {
         &self.lineage.rules().keyspaces

@@ -3,12 +3,19 @@
 //! Older programs cannot decode these entries, so callers first check that the cluster's active
 //! version has reached `formats::FULLER_RECORDS`.
 
+use coracle_proto::entity::EntityRule;
+
 use super::Group;
 use crate::apply::Outcome;
 use crate::command::{Command, Import};
 use crate::error::GroupError;
 
 impl Group {
+    /// Returns the rule by which compactions find a keyspace's out-of-range keys, if there is one.
+    pub fn entity_rule(&self, keyspace: u32) -> Option<EntityRule> {
+        self.state.entity_rule(keyspace)
+    }
+
     /// Proposes an import and waits until it is applied or refused. Leader only, and only on a
     /// standby: the first one lowers the GC thresholds. Repeating it is harmless.
     pub async fn import(&self, import: Import) -> Result<Outcome, GroupError> {

@@ -11,6 +11,7 @@ use crate::apply::dedup::DedupSize;
 use crate::apply::history::History;
 use crate::apply::{GroupState, Membership, MergeState};
 use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
 use crate::entry::{decode_stored_membership, get_log_id, put_log_id};
 use crate::locks::Locks;
 use crate::types::{LogId, Position, StoredMembership, position};
@@ -53,7 +54,7 @@ pub(super) struct Summary {
     pub(super) open_marker: Weak<()>,
     pub(super) clean_epoch: Option<u64>,
     pub(super) provisional_epoch: Option<u64>,
-    pub(super) has_rules: bool,
+    pub(super) rules: Arc<EntityRules>,
     pub(super) merge: MergeState,
     pub(super) durable: DurableProgress,
     pub(super) dedup_size: DedupSize,
@@ -92,7 +93,7 @@ impl LiveState {
             open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,
             provisional_epoch: self.provisional_epoch,
-            has_rules: self.group.has_entity_rules(),
+            rules: self.group.lineage.rules().clone(),
             merge: self.group.merge,
             durable: self.durable,
             dedup_size: self.group.dedup.size(),

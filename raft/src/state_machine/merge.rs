@@ -5,6 +5,7 @@
 
 use std::io;
 
+use coracle_proto::entity::EntityRule;
 use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, View, key};
 use coracle_storage_env::Mutant;
 
@@ -144,8 +145,14 @@ impl AppliedState {
     /// Returns whether out-of-range keys may exist and can be identified.
     pub(crate) fn needs_cleanup(&self) -> bool {
         let summary = self.0.summary.read();
+        let has_rules = !summary.rules.keyspaces.is_empty();
         // A frozen replica is being copied and will be destroyed.
-        !summary.is_cleaned() && summary.has_rules && summary.merge.frozen.is_none()
+        !summary.is_cleaned() && has_rules && summary.merge.frozen.is_none()
+    }
+
+    /// Returns the rule that a split or merge has stored for a keyspace.
+    pub(crate) fn entity_rule(&self, keyspace: u32) -> Option<EntityRule> {
+        self.0.summary.read().rules.keyspaces.get(&keyspace).copied()
     }
 
     /// Drops out-of-range keys and records that none remain. Returns false if a stored keyspace has
@@ -248,7 +255,6 @@ mod tests {
     use std::sync::{Arc, mpsc};
     use std::time::Duration;
 
-    use coracle_proto::entity::EntityRule;
     use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
     use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
     use openraft::EntryPayload;

@@ -177,6 +177,25 @@ pub(super) fn resolve(
     })
 }
 
+/// Refuses a keyspace whose keys the group would drop as out of range. A split or merge of a
+/// release up to 0.5 has stored the rule for whole keys under each id that the map lacked, and a
+/// standby gets such an id once its primary's backup stops leaving the keyspace out.
+pub(super) fn check_rule(map: &ShardMap, group: &Group, id: KeyspaceId) -> Result<(), Fault> {
+    match map.keyspace_by_id(id).zip(group.entity_rule(id.0)) {
+        Some((keyspace, stored)) if keyspace.rule != stored => {
+            let message = format!(
+                "shard {} would lose keys of keyspace {}, because a release up to 0.5 split or \
+                 merged it while the backup left that keyspace out: wipe the standby's nodes and \
+                 run coracle init --standby-of URL",
+                group.shard().0,
+                keyspace.name
+            );
+            Err(Fault::new(Reason::Conflict, message))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Proposes a part to the local replica, and waits until it is applied.
 pub(super) async fn serve(
     group: &Group,

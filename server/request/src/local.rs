@@ -90,6 +90,7 @@ impl Router {
             }
             ShardOp::Import(part) => {
                 self.check_writable(map, group, request.keyspace, Growth::Adds)?;
+                import::check_rule(map, group, request.keyspace)?;
                 Box::pin(import::serve(group, part, deadline)).await.map_err(to_fault)?;
                 Ok(Answer::ImportArc(v1::ImportArcResponse {}))
             }

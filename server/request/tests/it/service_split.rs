@@ -11,6 +11,7 @@ use coracle_proto::v1;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{Split, SplitPlan};
 use coracle_server_request::context::RequestContext;
+use coracle_server_request::import::import;
 use coracle_server_request::scan::Scan;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
@@ -73,6 +74,29 @@ fn keys_of_child(split: &Split) -> impl Iterator<Item = String> {
         let keyspace = map.keyspace("").expect("the default keyspace");
         map.locate_key(keyspace, key.as_bytes()).id.0 == CHILD
     })
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_imports_no_keyspace_that_a_split_knew_under_another_rule() {
+    let nodes = Nodes::start().await;
+    let mut map = newer(&split(&nodes).await);
+    map.set_role(v1::ClusterRole::Standby);
+    map.keyspaces[1..].iter_mut().for_each(|keyspace| keyspace.fence = 7);
+    let other = Some(v1::EntityRule { kind: Some(v1::entity_rule::Kind::Delimiter(58)) });
+    let younger = v1::Keyspace { id: 3, name: "younger".to_owned(), ..map.keyspaces[2].clone() };
+    map.keyspaces[2].entity_rule = other;
+    map.keyspaces.push(younger);
+    for node in [&nodes.one, &nodes.two] {
+        node.map.update_from_proto(&map).expect("a valid map");
+    }
+    for (keyspace_id, refusal) in [(1, None), (2, Some(Reason::Conflict)), (3, None)] {
+        let (position, is_base, records) = (1 << 16, true, Vec::new());
+        let request = v1::ImportRequest { keyspace_id, fence: 7, position, is_base, records };
+        let ctx = RequestContext::internal(Duration::from_secs(10));
+        let imported = import(&nodes.one.router, &request, &ctx).await;
+        assert_eq!(imported.err().map(|fault| fault.reason), refusal, "keyspace {keyspace_id}");
+    }
+    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
