@@ -9,11 +9,12 @@ mod survey;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::peer::KnownNode;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{KnownNode, Probe};
 use coracle_proto::v1;
 use coracle_server_base::identity::ClusterId;
 use coracle_server_control as control;
-use coracle_server_control::{IdentityStore, InitError, InitOptions};
+use coracle_server_control::{CommandTarget, IdentityStore, InitError, InitOptions};
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -85,7 +86,9 @@ impl NodeContext {
                 Verdict::Init(nodes) => {
                     let since = *safe_since.get_or_insert_with(Instant::now);
                     match since.elapsed() >= SETTLE_TIME {
-                        true => self.store_surveyed(nodes).map_err(|error| error.to_string()),
+                        true => self.check_unclaimed(&nodes).await.and_then(|()| {
+                            self.store_surveyed(nodes).map_err(|error| error.to_string())
+                        }),
                         false => Ok(()),
                     }
                 }
@@ -130,6 +133,22 @@ impl NodeContext {
         }
         survey.members = self.transport.join_targets();
         survey
+    }
+
+    /// Fails if a cluster claims one of the other `nodes`. Only that node knows who dials it.
+    async fn check_unclaimed(&self, nodes: &[KnownNode]) -> Result<(), String> {
+        let (commands, local) = (self.commands(), self.transport.local_node().peer_address);
+        let probes = nodes.iter().filter(|node| node.peer_address != local).map(|node| {
+            let target = CommandTarget::Address(node.peer_address.clone());
+            commands.command(target, Kind::Probe(Probe::default()), ANSWER_TIMEOUT)
+        });
+        for reply in join_all(probes).await {
+            let claim = reply?.error;
+            if !claim.is_empty() {
+                return Err(format!("{claim}. For a second, empty cluster: coracle init --force"));
+            }
+        }
+        Ok(())
     }
 
     /// Stores the plan of a cluster of `nodes`, unless a manual init came first.

@@ -69,8 +69,11 @@ async fn node_at_a_dead_members_address_joins_only_if_added() {
             let claim = nodes[2].status().claim.expect("the members dial it");
             assert_eq!((&claim.cluster_id, claim.is_joining), (&old, false));
             // No member dials this node, but its cluster would include the claimed one.
-            nodes.push(pods.start(3, ONLY_ITSELF).await.unwrap());
+            let first_seed = ("cluster.join", "pod-3.test:7500,pod-2.test:7500");
+            let automatic = [first_seed, ("cluster.bootstrap_expect", "2")];
+            nodes.push(pods.start_with(3, &automatic).await.unwrap());
             until("they meet", || (nodes[3].status().peers.len() == 1).then_some(())).await;
+            stays_out(&nodes[3]).await;
             let init = v1::InitRequest { nodes: 1, ..Default::default() };
             for pod in [2, 3] {
                 let mut admin = AdminServiceClient::connect(pods.url(pod)).await.unwrap();

@@ -72,6 +72,15 @@ impl Pods {
 
     /// Starts a pod as `coracle server` does, with one further setting.
     pub(crate) async fn start(&self, pod: usize, setting: (&str, &str)) -> Result<Node, String> {
+        self.start_with(pod, &[setting]).await
+    }
+
+    /// Starts a pod with several further settings.
+    pub(crate) async fn start_with(
+        &self,
+        pod: usize,
+        further: &[(&str, &str)],
+    ) -> Result<Node, String> {
         let seeds: Vec<String> = (0..self.seeds).map(|it| format!("pod-{it}.test:7500")).collect();
         let (client, peer) = (format!("pod-{pod}.test:7400"), format!("pod-{pod}.test:7500"));
         let join = seeds.join(",");
@@ -84,8 +93,8 @@ impl Pods {
             ("cluster.join", join.as_str()),
             ("storage.log_segment_bytes", "1MiB"),
             ("storage.disk_reserve_bytes", "64MiB"),
-            setting,
         ];
+        let settings = [&settings[..], further].concat();
         let (volume, dir) = (&self.volumes[pod], "/data".as_ref());
         let key = self.with_key.contains(&pod).then(|| StorageKey::new([1; 32]));
         let encryption = Encryption::read(volume, dir, key.as_slice(), false, Entropy::system())?;
