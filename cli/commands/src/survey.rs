@@ -57,6 +57,8 @@ pub struct NodeAnswers {
     pub activity: Option<Result<NodeActivity, Error>>,
     /// The activity before that one, for rates.
     pub earlier_activity: Option<NodeActivity>,
+    /// The cluster's claim on an empty node that has answered in its place.
+    pub claim: Option<v1::Claim>,
 }
 
 /// Asks each question once. `receive` gets the answers as they arrive, and returns the questions
@@ -198,11 +200,14 @@ impl NodeAnswers {
             let is_foreign = !status.cluster_id.is_empty() && status.cluster_id != cluster_id;
             is_foreign || status.node.as_ref().is_none_or(|it| it.id != id.0)
         };
-        if matches!(&status, Ok(Ok(status)) if is_stranger(status)) {
-            return NodeAnswers::default();
+        if let Ok(Ok(status)) = &status
+            && is_stranger(status)
+        {
+            let claim = status.claim.clone().filter(|claim| claim.cluster_id == cluster_id);
+            return NodeAnswers { claim, ..Default::default() };
         }
         let activity = activity.and_then(Result::ok);
-        NodeAnswers { status: status.ok(), activity, earlier_activity: None }
+        NodeAnswers { status: status.ok(), activity, ..Default::default() }
     }
 }
 

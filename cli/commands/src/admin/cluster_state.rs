@@ -6,7 +6,7 @@ use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Client, ClusterMap, NodeId, ShardId};
 use coracle_proto::v1;
-use coracle_server_diagnosis::Snapshot;
+use coracle_server_diagnosis::{ClaimAdvice, Problem, Snapshot};
 
 use super::client;
 use crate::args::Global;
@@ -42,6 +42,10 @@ impl ClusterState {
         let (mut nodes, mut warnings, mut refusal) = (BTreeMap::new(), Vec::new(), None);
         let mut wire_nodes = BTreeMap::new();
         for (node, answers) in answers.nodes {
+            if let Some(advice) = answers.claim.as_ref().map(ClaimAdvice::of) {
+                let (name, next) = (Problem::NotInitialized.name(), advice.next());
+                warnings.push((node, NodeProblem::new(name, advice.evidence, next)));
+            }
             match answers.status {
                 Some(Ok(status)) => {
                     let report = NodeReport::from_wire(status.clone());
