@@ -39,8 +39,6 @@ const EXCUSED: &[&str] = &[
     "key_beside_data",
     // Plain and encrypted nodes and backups are mixed on purpose.
     "not_encrypted",
-    // The nodes log only warnings, or nothing, which hides their audit events.
-    "audit_lost",
     // It reports for five minutes what the scenario has done to the leaders.
     "leader_flapping",
     // The workloads fail some work on purpose, and their clients have stopped.
@@ -215,7 +213,9 @@ fn judge(printed: &str) -> Result<(), String> {
     let mut problems = Vec::new();
     while let Some(Finding { problem, severity, subject, evidence, consequences }) = findings.pop()
     {
-        if severity != "info" && !EXCUSED.contains(&problem.as_str()) {
+        // The nodes log only warnings, or nothing, which hides their audit events.
+        let is_hidden = problem == "audit_lost" && evidence.contains("observability.log_filter");
+        if severity != "info" && !is_hidden && !EXCUSED.contains(&problem.as_str()) {
             problems.push(format!("{problem} {subject}: {evidence}"));
         }
         findings.extend(consequences);
@@ -296,6 +296,8 @@ mod tests {
         let starved = |then: Value| json!([{"problem": "cpu_starved", "consequences": [then]}]);
         assert_eq!(of(3, starved(json!({"problem": "hot_key", "severity": "info"}))), Ok(()));
         assert!(of(3, starved(json!({"problem": "no_leader", "severity": "critical"}))).is_err());
+        let lost = |why: &str| of(3, json!([{"problem": "audit_lost", "evidence": why}]));
+        assert!(lost("observability.log_filter hides them").is_ok() && lost("disk full").is_err());
         assert!(of(2, json!([])).is_err() && judge("").is_err());
     }
 }

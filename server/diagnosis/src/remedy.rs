@@ -109,6 +109,9 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::KeyBesideData => {
             format!("restart n{node} with storage.keys=NEW,OLD; keep the new key off this disk")
         }
+        Problem::AuditLost if evidence.contains("observability.log_filter") => format!(
+            "restart n{node} with that filter, or with observability.audit set to a file or to off"
+        ),
         Problem::AuditLost => format!(
             "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \
              10 min, or until it restarts"

@@ -13,7 +13,7 @@ mod tests;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle_server_base::clock::Clock;
 use coracle_storage_env::{Exec, Fs};
@@ -56,8 +56,8 @@ pub struct Audit {
     lost: AtomicU64,
     /// The part of `lost` that a line of the audit log already reports.
     lost_reported: AtomicU64,
-    /// Whether the last write failed.
-    failing: AtomicBool,
+    /// The error of the last write, if it failed.
+    failure: Mutex<Option<String>>,
 }
 
 impl Audit {
@@ -82,7 +82,7 @@ impl Audit {
             node: AtomicU64::new(0),
             lost: AtomicU64::new(0),
             lost_reported: AtomicU64::new(0),
-            failing: AtomicBool::new(false),
+            failure: Mutex::default(),
         }))
     }
 
@@ -109,6 +109,11 @@ impl Audit {
     /// Returns how many events were lost, because the queue was full or a write failed.
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
+    }
+
+    /// Returns why the last write failed, if it did.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// Writes events until `stop`, then writes and syncs the rest. Later events count as lost.
@@ -177,7 +182,7 @@ impl Audit {
         let lost = self.lost();
         let unreported = lost - self.lost_reported.load(Ordering::Relaxed);
         if unreported > 0
-            && !self.failing.load(Ordering::Relaxed)
+            && self.failure().is_none()
             && self.write(&line::of_loss(unreported, self.clock.now_ms(), node), sync)
         {
             self.lost_reported.store(lost, Ordering::Relaxed);
@@ -188,7 +193,8 @@ impl Audit {
     fn write(&self, text: &str, sync: bool) -> bool {
         let Some(sink) = &self.sink else { return true };
         let written = sink.write(text, sync);
-        match (&written, self.failing.swap(written.is_err(), Ordering::Relaxed)) {
+        let before = std::mem::replace(&mut *self.failure.lock(), written.clone().err());
+        match (&written, before.is_some()) {
             (Err(error), false) => tracing::warn!(%error, "audit events are being lost"),
             (Ok(()), true) => tracing::info!(lost = self.lost(), "the audit log is writable again"),
             _ => {}

@@ -226,9 +226,10 @@ impl Vitals {
     pub(super) fn audit_warning(&self) -> Option<v1::NodeProblem> {
         let (before, _) = self.lost_audit_events.lock().oldest();
         let (lost, minutes) = (self.audit.lost() - before, AUDIT_WINDOW.as_secs() / 60);
+        let why = self.audit.failure().map(|why| format!("; {why}")).unwrap_or_default();
         (lost > 0).then(|| v1::NodeProblem {
             name: "audit_lost".to_owned(),
-            detail: format!("lost {lost} audit events in the last {minutes} minutes"),
+            detail: format!("lost {lost} audit events in the last {minutes} minutes{why}"),
             next: "check the node's log and the destination in observability.audit".to_owned(),
             shards: Vec::new(),
         })

@@ -35,6 +35,14 @@ fn a_shared_client_ca_is_not_mended_by_a_flag() {
 }
 
 #[test]
+fn audit_events_that_the_log_filter_hides_need_no_space() {
+    let mut snapshot = cluster(3);
+    let hidden = node_problem("audit_lost", "observability.log_filter hides them");
+    status(&mut snapshot, 2).warnings.push(hidden);
+    assert!(first(&snapshot).advice.starts_with("restart n2 with that filter"));
+}
+
+#[test]
 fn an_unknown_name_shows_as_a_warning_without_a_command() {
     let mut snapshot = cluster(3);
     status(&mut snapshot, 2).warnings.push(node_problem("disk_on_fire", "90 degrees"));

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -336,4 +337,5 @@ async fn log_gets_the_lines_and_hidden_ones_count_as_lost() {
     harness.audit.record(event(Kind::Admin, "hidden"));
     harness.run_for(MOMENT).await;
     assert_eq!(harness.audit.lost(), 1);
+    assert!(harness.audit.failure().unwrap().contains("observability.log_filter"));
 }
