@@ -617,3 +617,12 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A queue has tasks that used up their attempts."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#dead_tasks"
+      - alert: CoracleQuotaExceeded
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="quota_exceeded"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: quota_exceeded
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A keyspace is above its quota, and takes no new data."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#quota_exceeded"
