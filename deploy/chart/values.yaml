@@ -1,7 +1,7 @@
 # The values of the chart, with their defaults. docs/kubernetes.md has the procedures.
 
 image:
-  # Required: where you have copied the image, such as REGISTRY/coracle.
+  # Where the image is, such as REGISTRY/coracle. Only a published chart has a default.
   repository: ""
   # Default: the chart's version.
   tag: ""

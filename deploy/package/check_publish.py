@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import publish
-from host import ARCHITECTURES, CHECKOUT, expect, retry, run, scratch_directory, sha256, write
+from host import ARCHITECTURES, CHECKOUT, expect, retry, run, scratch_directory, write
 from release import Release
 
 
@@ -29,13 +29,15 @@ def image(release: Release) -> None:
 
 
 def chart(release: Release) -> None:
-    """Expects that Helm gets the archive that was packed."""
+    """Expects that Helm gets the chart that was packed, with the registry's image as its default."""
     helm = run(CHECKOUT / "deploy/tool", "helm", live=True).strip()
     with scratch_directory() as scratch, _registry(scratch) as registry:
         publish.push_chart(release, registry)
         name, packed = f"oci://{registry}/charts/coracle", release.file("chart")
         run(helm, "pull", name, f"--version={release.version}", "--plain-http", cwd=scratch)
-        expect(sha256(scratch / packed.name) == sha256(packed), f"{name} differs from {packed}")
+        render = [helm, "template", "--set=insecure=true,monitoring.enabled=true"]
+        wanted = run(*render, packed, f"--set=image.repository={registry}/coracle")
+        expect(run(*render, scratch / packed.name) == wanted, f"{name} differs from {packed}")
 
 
 @contextmanager

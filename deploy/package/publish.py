@@ -51,11 +51,18 @@ def push_image(release: Release, registry: str) -> None:
 
 
 def push_chart(release: Release, registry: str) -> None:
-    """Pushes the chart to REGISTRY/charts/coracle:VERSION, apart from the image of that name."""
+    """Pushes the chart to REGISTRY/charts/coracle:VERSION, with REGISTRY/coracle as its image."""
     helm = run(CHECKOUT / "deploy/tool", "helm", live=True).strip()
     with scratch_directory() as scratch:
         options = _options(registry, scratch, "--registry-config", "--plain-http")
-        run(helm, "push", release.verified("chart"), f"oci://{registry}/charts", *options)
+        run("tar", "--no-same-owner", "-xzf", release.verified("chart"), "-C", scratch)
+        values, unset = scratch / "coracle/values.yaml", '\n  repository: ""\n'
+        text = values.read_text(encoding="utf-8")
+        expect(text.count(unset) == 1, "the chart's values.yaml should leave one repository empty")
+        write(values, text.replace(unset, f'\n  repository: "{registry}/coracle"\n'))
+        run(helm, "package", scratch / "coracle", "--destination", scratch)
+        archive = scratch / release.file("chart").name
+        run(helm, "push", archive, f"oci://{registry}/charts", *options)
     say(f"published oci://{registry}/charts/coracle:{release.version}")
 
 
