@@ -26,7 +26,7 @@ jobs:
       options: --privileged --init
       volumes: [/tmp]
     # It builds this release, the one before and the load generator, without a cache.
-    timeout-minutes: 240
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
         with:
