@@ -136,6 +136,31 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     site.bench.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_begins_beside_that_of_a_living_cluster_only_on_request() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    let other = empty_node(&site, &[]);
+    let west = other.nodes()[0].address();
+    site.back_up(" --continuous").await;
+    let init = "init --nodes 1 --replicas 1 --shards 1 --timeout 50s";
+    succeeded("init", run_on(&site, &west, init).await);
+    // An idle cluster would show a sign of life only every 20 s.
+    let write = async || {
+        let put = site.json("put 1/name changed -k users").await;
+        delta_reaching(&site, put["version"].as_str().unwrap().parse().unwrap()).await;
+    };
+    write().await;
+    let create = format!("backup create main --to {}", site.bucket);
+    let refused = tokio::select! {
+        refused = run_on(&site, &west, &create) => refused,
+        _ = async { loop { write().await } } => unreachable!(),
+    };
+    assert_fails(refused, 8, "--accept-alive");
+    succeeded("create", run_on(&site, &west, &format!("{create} --accept-alive")).await);
+    other.stop().await;
+    site.bench.stop().await;
+}
+
 /// Takes back a failover, whose backup [`open_an_outdated_standby`] has moved away.
 async fn reopen_the_old_primary(site: &Site) {
     fs::rename(format!("{}.away", site.url), &site.url).unwrap();
