@@ -236,6 +236,7 @@ impl Host {
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
         host.spawn_until_stopped("arc sizes", host.clone().measure_arcs());
         host.spawn_until_stopped("dead ranges", host.clone().sweep_dead_ranges());
+        host.spawn_until_stopped("refused copies", host.clone().shrink_refused_copies());
         host.spawn_until_stopped("delays", host.clone().sample_delays());
         host.spawn_until_stopped("slowness", host.clone().watch_slowness());
         host.spawn_until_stopped("short leases", host.clone().serve_short_leases());

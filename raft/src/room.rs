@@ -16,6 +16,9 @@ const SMALL_SNAPSHOT_DIVISOR: u64 = 16;
 /// Space that a snapshot leaves for the log until it has replaced a store, at most half the reserve.
 const SNAPSHOT_MARGIN_BYTES_MAX: u64 = 256 << 20;
 
+/// Start of a refusal for lack of space, by which a leader recognizes it.
+pub(crate) const NO_ROOM: &str = "waiting for disk space";
+
 /// The space that a compaction needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Need {
@@ -97,8 +100,7 @@ impl SnapshotRoom {
 fn no_room(free: u64, needed: u64, reserve: u64) -> String {
     let (free, needed, reserve) = (free >> 20, needed.div_ceil(1 << 20), reserve >> 20);
     format!(
-        "waiting for disk space: {free} MiB are free, and {needed} MiB are needed with a reserve \
-         of {reserve} MiB"
+        "{NO_ROOM}: {free} MiB are free, and {needed} MiB are needed with a reserve of {reserve} MiB"
     )
 }
 

@@ -20,6 +20,12 @@ impl Group {
         &self.snapshots.space
     }
 
+    /// Returns whether a receiver has lacked the space for this replica's snapshot since the last
+    /// call.
+    pub(crate) fn take_snapshot_refusal(&self) -> bool {
+        self.snapshots.was_too_large.swap(false, Ordering::Relaxed)
+    }
+
     pub(crate) fn snapshot_room(&self) -> SnapshotRoom {
         let reserve_bytes = self.context.reserve_bytes.load(Ordering::Relaxed);
         // Until its cleanup, the half of a split frees nothing: the other half links its files.

@@ -2,14 +2,17 @@
 //!
 //! The periodic scans of `garbage` are too slow for a keyspace that waits to get below its quota:
 //! they skip ranges with little garbage, and an idle group's clock advances only every ten minutes.
-//! The same holds for a range whose dead keys slow down every scan.
+//! The same holds for a range whose dead keys slow down every scan, and for a shard whose copy does
+//! not fit on a follower's disk.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::META_SHARD;
-use coracle_storage::state::{SweepMode, key};
+use coracle_storage::ReplicaId;
+use coracle_storage::state::{Kind, SweepMode, key};
 use tokio::time::Instant;
 
 use super::Host;
@@ -21,8 +24,12 @@ use crate::group::Group;
 const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
 /// Divisor of a keyspace's bytes from which expired and replaced values justify reading them all.
 const DEAD_DIVISOR: u64 = 100;
-/// Interval between checks for ranges that scans have reported.
-const DEAD_RANGES_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks for ranges that scans have reported, and for refused snapshots.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause after the first sweep for a refused snapshot. It doubles while the refusals go on.
+const SHRINK_PAUSE_MIN: Duration = Duration::from_secs(15);
+/// Lower bound of that pause, in multiples of the time that the sweep took.
+const SHRINK_PAUSE_FACTOR: u32 = 4;
 
 impl Host {
     /// Asks for the keyspace's old values to be compacted in all local replicas, and returns at
@@ -92,7 +99,7 @@ impl Host {
     /// Sweeps the ranges of [`Group::report_dead_keys`]. Never returns.
     pub(super) async fn sweep_dead_ranges(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(DEAD_RANGES_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let mut groups = self.groups();
             groups.retain(|group| group.has_dead_ranges() && !merges(group));
             self.advance_clocks(&groups, CLOCK_LAG_MAX).await;
@@ -103,6 +110,37 @@ impl Host {
                         tracing::info!(shard = %group.shard(), %error, "sweep postponed");
                     }
                 }
+            }
+        }
+    }
+
+    /// Sweeps the stores whose snapshots a receiver has no room for, because a snapshot includes
+    /// the old values. Later sweeps find those that were still in the history. Never returns.
+    pub(super) async fn shrink_refused_copies(self: Arc<Self>) {
+        // The end of each replica's last sweep, and the pause after it.
+        let mut swept: BTreeMap<ReplicaId, (Instant, Duration)> = BTreeMap::new();
+        loop {
+            self.next_round(CHECK_INTERVAL).await;
+            let mut groups = self.groups();
+            groups.retain(|group| group.take_snapshot_refusal() && !merges(group));
+            swept.retain(|replica, (at, pause)| {
+                at.elapsed() < *pause || groups.iter().any(|group| group.replica() == *replica)
+            });
+            for group in groups {
+                let last = swept.get(&group.replica()).copied();
+                if last.is_some_and(|(at, pause)| at.elapsed() < pause) {
+                    continue;
+                }
+                let (started, before) = (Instant::now(), group.state().store_bytes());
+                self.advance_clocks(std::slice::from_ref(&group), CLOCK_LAG_MAX).await;
+                let all = Kind::Data.range().start..Kind::Change.range().end;
+                let result = self.sweep_range(&group, all).await;
+                let (shard, after) = (group.shard(), group.state().store_bytes());
+                let error = result.err().map(tracing::field::display);
+                tracing::info!(%shard, before, after, error, "swept a shard whose copy did not fit");
+                let pause = last.map_or(SHRINK_PAUSE_MIN, |(_, pause)| pause * 2);
+                let pause = pause.max(started.elapsed() * SHRINK_PAUSE_FACTOR);
+                swept.insert(group.replica(), (Instant::now(), pause));
             }
         }
     }

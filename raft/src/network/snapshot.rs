@@ -159,6 +159,8 @@ pub(crate) struct Snapshots {
     exec: Arc<dyn Exec>,
     slots: Arc<SnapshotSlots>,
     pub(crate) space: Arc<SpaceWatch>,
+    /// Set whenever a receiver refuses an offer for lack of space.
+    pub(crate) was_too_large: AtomicBool,
     /// The store's directory. Each incoming snapshot gets its own sibling directory, so it cannot
     /// disturb one awaiting installation.
     store_path: PathBuf,
@@ -210,6 +212,7 @@ impl Snapshots {
             exec,
             slots,
             space: Arc::new(SpaceWatch::new(shard)),
+            was_too_large: AtomicBool::new(false),
             store_path: store_path.to_owned(),
             next_incoming: AtomicU64::new(0),
             next_transfer: AtomicU64::new(first_transfer),

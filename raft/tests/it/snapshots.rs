@@ -145,7 +145,7 @@ async fn snapshot_waits_for_room_above_the_reserve_and_keeps_its_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_snapshot_is_reported_and_starts_once_the_shard_has_shrunk() {
+async fn a_waiting_snapshot_is_reported_and_starts_once_its_leader_has_dropped_old_values() {
     let mut cluster = TestCluster::new().await;
     let id = stop_follower_until_purge(&mut cluster).await;
     cluster.net.cut.lock().insert(id);
@@ -154,13 +154,13 @@ async fn a_waiting_snapshot_is_reported_and_starts_once_the_shard_has_shrunk() {
     host.set_disk_reserve(64 << 20);
     disk.set_capacity(disk.used_bytes() + (80 << 20));
     cluster.net.cut.lock().clear();
-    // The old versions leave the history meanwhile.
-    tokio::time::sleep(Duration::from_secs(70)).await;
+    // The first sweeps find the old values still in the history.
+    tokio::time::sleep(Duration::from_secs(30)).await;
     let waits = host.space_waits();
     assert!(matches!(&waits[..], [wait] if wait.why.contains("MiB are needed")), "{waits:?}");
     let stuck = host.stuck_replicas();
     assert!(matches!(stuck[..], [it] if it.needed_bytes > 16 << 20), "{stuck:?}");
-    cluster.leader().expect("a leader").1.reclaim().await.expect("a compaction");
+    tokio::time::sleep(Duration::from_secs(90)).await;
     catch_up(&cluster, id).await;
     assert_eq!(host.space_waits(), []);
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{CheckpointDir, Receiving, Snapshot, SnapshotData, Snapshots};
 use crate::job::blocking;
-use crate::room::SnapshotRoom;
+use crate::room::{NO_ROOM, SnapshotRoom};
 use crate::space_wait::Work;
 use crate::types::{SnapshotMeta, Vote};
 
@@ -46,7 +46,7 @@ impl Snapshots {
             let space = fs.space(dir.parent().unwrap_or(&dir)).map_err(|it| it.to_string())?;
             let fits = room.check(bytes, space.free_bytes).and_then(|()| {
                 let fits = IncomingCheckpoint::check_space(&*fs, &dir, bytes);
-                fits.map_err(|error| format!("waiting for disk space: {error}"))
+                fits.map_err(|error| format!("{NO_ROOM}: {error}"))
             });
             Ok::<_, String>((fits, IncomingCheckpoint::headroom_bytes(space.total_bytes)))
         });

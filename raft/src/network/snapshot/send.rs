@@ -23,6 +23,7 @@ use super::{
 use crate::job::blocking;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane, Transport, TransportError};
+use crate::room::NO_ROOM;
 use crate::types::{SnapshotMeta, Vote};
 
 /// Unacknowledged chunks per transfer. Keeps the link busy, and stays within the bulk lane's 8 MiB
@@ -145,7 +146,7 @@ impl Snapshots {
     }
 
     /// Repeats a refused offer of `bytes` until it is accepted, and returns the error that makes
-    /// openraft try again. The offered size follows that of the `store`, so that deletes help.
+    /// openraft try again. The offered size follows that of the `store`, which the host sweeps.
     async fn repeat_offer(
         &self,
         transport: &dyn Transport,
@@ -159,6 +160,7 @@ impl Snapshots {
         loop {
             // The amounts, which follow the colon, differ each time.
             let cause = why.split(':').next().unwrap_or_default();
+            self.was_too_large.fetch_or(cause == NO_ROOM, Ordering::Relaxed);
             if cause != logged {
                 tracing::info!(node = to.node.0, shard = %to.shard, %why, "snapshot transfer postponed");
                 cause.clone_into(&mut logged);
