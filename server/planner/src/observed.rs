@@ -353,6 +353,11 @@ impl ObservedState {
         since.is_some_and(|since| now.duration_since(*since) >= REPLICA_LOST_AFTER)
     }
 
+    /// Returns whether a replica lacks the disk space to catch up.
+    pub(crate) fn is_stuck(&self, replica: u64) -> bool {
+        self.old_copies.get(&replica).is_some_and(|copy| copy.needed_bytes > 0)
+    }
+
     /// Finds the nodes that a new one has replaced, as when a pod returns with an empty volume.
     ///
     /// `is_new` tells whether a node is in its first start. One that has restarted may merely have
@@ -534,7 +539,9 @@ impl ObservedState {
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
     pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
-        self.missing_nodes(records, now).next().is_none() && self.may_balance(records, now)
+        self.missing_nodes(records, now).next().is_none()
+            && self.damaged.is_empty()
+            && self.may_balance(records, now)
     }
 
     /// Returns whether the node set is unchanged for a while.
@@ -549,7 +556,8 @@ impl ObservedState {
     }
 
     /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable. So may one
-    /// of fewer, if waiting for all has long been in vain.
+    /// of fewer, if waiting for all has long been in vain. Replicas may be stuck, once a repair has
+    /// had its turn.
     pub(crate) fn may_balance(&self, records: &RecordSet, now: Instant) -> bool {
         let is_overdue = |since| now.duration_since(since) >= OUTAGES_AWAITED_FOR;
         let missing_max = self.expected_nodes(records, now).count() / MISSING_ONE_IN;
@@ -559,7 +567,7 @@ impl ObservedState {
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
         self.has_steady_nodes(now)
             && self.missing_nodes(records, now).count() <= missing_max
-            && self.damaged.is_empty()
+            && self.damaged.keys().all(|id| self.is_stuck(*id) && self.is_replica_lost(*id, now))
             && records.map.shards.iter().all(sized)
             && self.expected_nodes(records, now).all(|node| is_known(node.id))
     }

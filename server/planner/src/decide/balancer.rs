@@ -136,7 +136,14 @@ fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_
         return false;
     }
     let plan = make_plan(records, observed, Goal::Balance, now);
-    let (moves, transfers) = (moves_of(&plan), transfers_of(&plan));
+    let (mut moves, mut transfers) = (moves_of(&plan), transfers_of(&plan));
+    // The shard of a stuck replica is left to the repairs, and so is the space on its node.
+    for shard in &records.map.shards {
+        for stuck in shard.replicas.iter().filter(|replica| observed.is_stuck(replica.id)) {
+            moves.retain(|step| step.shard != shard.id && step.to_node != stuck.node);
+            transfers.retain(|step| step.shard != shard.id && step.to_node != stuck.node);
+        }
+    }
     if moves.is_empty() {
         // Counts alone move no leader, or they would undo the transfers for load.
         let cluster = view(records, observed, now, false);
@@ -197,6 +204,10 @@ pub fn balancer_status(
         v1::BalancerState::Starting
     } else {
         let plan = make_plan(records, observed, Goal::Balance, now);
+        let stuck = observed.damaged.len();
+        if stuck > 0 {
+            reasons.push(format!("{stuck} replicas lack the disk space to catch up"));
+        }
         reasons.extend(full_disks::reasons(records, observed));
         reasons.extend(observed.split_refusals.values().cloned());
         reasons.extend(auto_split::waiting_reason(records, observed));

@@ -246,9 +246,7 @@ fn voter_moves(
         let (shard, from) = (removal.shard, removal.from_node);
         let keeps_layout = |to| layout::check_move(&records.map, shard, from, to).is_ok();
         // A node that has refused a snapshot knows better than the plan what a new one needs.
-        let has_refused = lost_of(shard).filter(|lost| lost.node == from).any(|lost| {
-            observed.old_copies.get(&lost.id).is_some_and(|copy| copy.needed_bytes > 0)
-        });
+        let has_refused = lost_of(shard).any(|it| it.node == from && observed.is_stuck(it.id));
         // Other lost voters still occupy their nodes: replace one at a time.
         let fits = |addition: &&v1::PlannedMove| {
             let to = addition.to_node;

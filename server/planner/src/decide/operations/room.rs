@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::v1;
-use v1::OperationKind;
+use v1::{OperationKind, OperationState};
 
 use super::Reachability;
 use crate::observed::has_majority;
@@ -26,13 +26,20 @@ pub(super) struct Room<'a> {
     incoming: BTreeMap<u64, u64>,
     /// Nodes that are gaining or losing a replica.
     changing: BTreeSet<u64>,
+    /// The shard and node of each replica that a running repair has removed. The node's last report
+    /// may still count its bytes.
+    vacated: BTreeSet<(u64, u64)>,
 }
 
 impl<'a> Room<'a> {
     pub(super) fn new(records: &RecordSet, reach: &'a Reachability) -> Self {
         let leaving = records.leaving.iter().filter(|leaving| leaving.taken_by == 0);
         let changing = leaving.map(|leaving| leaving.node).collect();
-        let mut room = Room { reach, incoming: BTreeMap::new(), changing };
+        let repairs = records.operations.active().filter(|it| it.kind() == OperationKind::Repair);
+        let steps = repairs.flat_map(|repair| &repair.moves);
+        let removals = steps.filter(|it| it.to_node == 0 && it.state() == OperationState::Done);
+        let vacated = removals.map(|step| (step.shard, step.from_node)).collect();
+        let mut room = Room { reach, incoming: BTreeMap::new(), changing, vacated };
         for shard in &records.map.shards {
             // No move waits for one that is itself blocked.
             let joins = |it: &&v1::Replica| it.joining && has_majority(shard, &reach.unreachable);
@@ -67,8 +74,10 @@ impl<'a> Room<'a> {
         let margin = if is_planned { disk.headroom() } else { disk.reserve };
         let incoming = self.incoming.get(&node).copied().unwrap_or(0);
         let needed = [disk.used, margin, incoming, self.bytes(shard.id)];
-        // A read replica that is promoted has its data already.
-        let is_there = shard.replicas.iter().any(|replica| replica.node == node);
+        // A read replica that is promoted has its data already, and a rebuild takes the room of the
+        // old copy. The node still refuses a snapshot that does not fit.
+        let is_there = shard.replicas.iter().any(|replica| replica.node == node)
+            || (restores && self.vacated.contains(&(shard.id, node)));
         if is_there || needed.into_iter().fold(0, u64::saturating_add) <= disk.capacity {
             Fit::Now
         } else if self.changing.contains(&node) {

@@ -67,21 +67,42 @@ fn a_replica_that_cannot_catch_up_is_discarded_only_to_make_room() {
 fn a_rebuild_resumes_on_a_disk_that_no_plan_would_fill_further() {
     let (mut records, mut observed, now) = with_stuck(0, 1, &[(1, 16)]);
     assert!(schedule(&mut records, &observed, now, NOW_MS));
-    let advance_with = |records: &mut RecordSet, observed: &ObservedState| {
+    let reach = |observed: &ObservedState| {
         let (disks, bytes) = (observed.disks.clone(), observed.copy_sizes());
-        advance(records, &Reachability { disks, bytes, ..Reachability::default() }, NOW_MS);
+        Reachability { disks, bytes, ..Reachability::default() }
     };
-    advance_with(&mut records, &observed);
+    let joins = |records: &RecordSet| {
+        records.map.shards[1].replicas.iter().any(|it| it.node == 2 && it.joining)
+    };
+    advance(&mut records, &reach(&observed), NOW_MS);
     // The replica is gone, but its node has yet to report the freed space.
     records.map.shards[1].replicas.retain(|replica| replica.node != 2);
     observed.apply_report(2, &disk(GIB, 100 * GIB), now);
-    advance_with(&mut records, &observed);
+    let mut undisturbed = records.clone();
+    advance(&mut undisturbed, &reach(&observed), NOW_MS);
+    assert!(joins(&undisturbed), "the addition needs no newer report");
+    let ineligible = [(2, "does not answer")].into();
+    advance(&mut records, &Reachability { ineligible, ..reach(&observed) }, NOW_MS);
     assert_eq!(records.operations.list[0].state(), OperationState::Failed);
     assert!(!schedule(&mut records, &observed, now, NOW_MS + 60_000));
     observed.apply_report(2, &disk(17 * GIB, 100 * GIB), now);
     assert!(schedule(&mut records, &observed, now, NOW_MS + 60_000));
-    advance_with(&mut records, &observed);
-    assert!(records.map.shards[1].replicas.iter().any(|it| it.node == 2 && it.joining));
+    advance(&mut records, &reach(&observed), NOW_MS);
+    assert!(joins(&records));
+}
+
+#[test]
+fn other_shards_are_balanced_while_a_replica_is_stuck() {
+    let (mut records, mut observed, now) = with_stuck(1, 3, &[(1, 19)]);
+    records.operations.balancing_off = false;
+    // The new node has room for all shards but the stuck one.
+    observed.apply_report(4, &disk(10 * GIB, 10 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let balance = only_active(&records);
+    assert_eq!(balance.kind(), OperationKind::Balance);
+    let moves = routes(&balance);
+    assert!(!moves.is_empty() && moves.iter().all(|it| it.0 != 1 && it.2 == 4), "{moves:?}");
+    assert!(!observed.is_stable(&records, now), "merges wait");
 }
 
 #[test]
