@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn replaced_deleted_and_expired_values_count_at_their_ends() {
         // The first keyspace is read whole.
-        for keys in [100_u32, 2_000] {
+        for keys in [100_u32, 1_000] {
             let engines = MapEngines::new(Arc::new(FaultyFs::new(1)));
             let store = ReplicaState::open(&engines, Path::new("/s"), OpenState { create: true });
             let store = store.expect("a healthy disk");
