@@ -17,7 +17,17 @@ use super::net::SimHost;
 impl SimCluster {
     /// Returns a channel to a node, which connects at its first call.
     pub fn channel(&self, at: usize) -> Channel {
-        let (host, address) = (self.net.host("proxy"), self.client_address(at));
+        self.channel_from("proxy", at)
+    }
+
+    /// Like [`SimCluster::channel`], for a caller whose requests reach the node without delay.
+    pub fn sidecar_channel(&self, at: usize) -> Channel {
+        self.net.slow("sidecar", &self.name(at), 0);
+        self.channel_from("sidecar", at)
+    }
+
+    fn channel_from(&self, host: &str, at: usize) -> Channel {
+        let (host, address) = (self.net.host(host), self.client_address(at));
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint.expect("a node's address is a valid authority");
         endpoint.connect_with_connector_lazy(Connector { host, address })

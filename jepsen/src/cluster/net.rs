@@ -141,7 +141,7 @@ impl SimNet {
         let state = self.state.lock();
         state.blocked.is_empty()
             && state.limits.is_empty()
-            && state.slowdowns.values().all(|slowdown| *slowdown == 1)
+            && state.slowdowns.values().all(|slowdown| *slowdown <= 1)
     }
 
     /// Unblocks all links and retransmits held data. Slow links stay slow.

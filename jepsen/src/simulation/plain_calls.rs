@@ -6,7 +6,8 @@
 //! into the history of the registers.
 //!
 //! A client learns of a write later than the replicas, which leaves a history too much room. So a
-//! get or scan must also contain all that any replica had applied when it began.
+//! get or scan must also contain all that any replica had applied when it began. For the same reason
+//! the requests arrive at once: with the delay of a link, they would miss a stale answer on its way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub(super) async fn run(run: &Run, stop: &watch::Receiver<bool>) {
     let (cluster, mut rng) = (&run.cluster, rng::of(run.seed, "plain calls"));
     // A get that is not forwarded is a follower read.
     let is_wanted = run.read_extent().followers && run.options.params.transactions.is_none();
-    let nodes: Vec<Kv> = (0..cluster.len()).map(|at| Kv::new(cluster.channel(at))).collect();
+    let nodes: Vec<Kv> =
+        (0..cluster.len()).map(|at| Kv::new(cluster.sidecar_channel(at))).collect();
     let mut written = 0;
     while is_wanted && !*stop.borrow() {
         let (kv, hot) = (&nodes[rng.below(nodes.len() as u64) as usize], rng.below(run.load.keys));
