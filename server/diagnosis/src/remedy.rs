@@ -123,8 +123,8 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             format!("restart n{node} with storage.keys=NEW,OLD; keep the new key off this disk")
         }
         Problem::AuditLost => format!(
-            "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \
-             10 min, or until it restarts"
+            "let observability.log_filter of n{node} pass audit events, free space for its audit \
+             log, or audit fewer keyspaces; losses count for 10 min, or until it restarts"
         ),
         _ => format!("see coracle doctor --explain {problem}"),
     };

@@ -56,6 +56,14 @@ fn the_cause_chooses_the_advice_whatever_the_words() {
 }
 
 #[test]
+fn the_advice_on_lost_audit_events_covers_the_log_filter() {
+    let mut snapshot = cluster(3);
+    let hidden = node_problem("audit_lost", "observability.log_filter hides them");
+    status(&mut snapshot, 2).warnings.push(hidden);
+    assert!(first(&snapshot).advice.contains("observability.log_filter"));
+}
+
+#[test]
 fn an_unknown_name_shows_as_a_warning_without_a_command() {
     let mut snapshot = cluster(3);
     status(&mut snapshot, 2).warnings.push(node_problem("disk_on_fire", "90 degrees"));
