@@ -26,13 +26,12 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::interfaces::{
-    COMMAND_TIMEOUT, CommandTarget, IdentityStore, PROBE_TIMEOUT, PeerCommands,
-};
 use crate::agent::RECONCILE_INTERVAL;
 use crate::forming::{FORMING_STALL_MAX, Forming};
+use crate::interfaces::{
+    COMMAND_TIMEOUT, CommandTarget, IdentityStore, PROBE_TIMEOUT, PeerCommands,
+};
 use crate::plane::ControlPlane;
-use crate::reply::refused;
 
 /// Default shard count if a node runs a release up to 0.3. It may write the first records, and
 /// a smaller count would then never rise.

@@ -63,8 +63,8 @@ impl<'a> Forming<'a> {
         if !is_late || 2 * created.len() <= shard.replicas.len() {
             return Err(missing.join("; "));
         }
-        // An interrupted init of release 0.1.0 has left replicas with empty logs: without the first
-        // one, none would campaign.
+        // An interrupted init of release 0.1.0 may have left replicas with empty logs: without the
+        // first one, none would campaign.
         self.try_create(created[0].node, create_command(shard, created[0], true), stalled).await
     }
 
@@ -81,9 +81,8 @@ impl<'a> Forming<'a> {
         }
         let started = Instant::now();
         let created = self.nodes.send_create(node, create).await;
-        if created.is_err()
-            && started.elapsed() >= self.nodes.local.host.timing().stretch(STALLED_AFTER, 2)
-        {
+        let stalled_after = self.nodes.local.host.timing().stretch(STALLED_AFTER, 2);
+        if created.is_err() && started.elapsed() >= stalled_after {
             stalled.insert(node);
         }
         created

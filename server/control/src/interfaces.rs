@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::{Node, NodeId};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::BoxFuture;

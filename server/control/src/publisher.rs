@@ -19,10 +19,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
+use super::interfaces::{COMMAND_TIMEOUT, CommandTarget, IdentityStore, PeerCommands};
 use super::parts::ControlParts;
 use super::records::Records;
-use crate::interfaces::COMMAND_TIMEOUT;
 
 /// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
 /// must not delay the caller for long.

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 
 use crate::agent::Agent;
 use crate::interfaces::COMMAND_TIMEOUT;
-use crate::members::members;
 use crate::publisher::PUBLISH_TIMEOUT;
 use crate::reply::refused;
 use crate::reporter::{member_statuses, role};

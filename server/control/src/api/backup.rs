@@ -22,34 +22,28 @@ impl Api<'_> {
     }
 
     async fn dispatch_backup_call(&self, mut call: peer::BackupCall) -> Result<Vec<u8>, Fault> {
+        let (backup, restore) = (&self.controller.backup, &self.controller.restore);
         let kind = call.kind.take().ok_or_else(unknown_request)?;
         Ok(match kind {
-            Call::Create(body) => {
-                self.controller.backup.create_backup(decode(body)?).await?.encode_to_vec()
-            }
-            Call::List(_) => self.controller.backup.list_backups().await?.encode_to_vec(),
-            Call::End(body) => {
-                self.controller.backup.end_backup(decode(body)?).await?.encode_to_vec()
-            }
-            Call::Cursor(_) => self.controller.backup.lowest_cursor().await?.encode_to_vec(),
+            Call::Create(body) => backup.create_backup(decode(body)?).await?.encode_to_vec(),
+            Call::List(_) => backup.list_backups().await?.encode_to_vec(),
+            Call::End(body) => backup.end_backup(decode(body)?).await?.encode_to_vec(),
+            Call::Cursor(_) => backup.lowest_cursor().await?.encode_to_vec(),
             Call::RenewHolds(_) => return Err(unknown_request()),
             Call::BeginRestore(body) => {
-                self.controller.restore.begin_restore(decode(body)?, &call).await?.encode_to_vec()
+                restore.begin_restore(decode(body)?, &call).await?.encode_to_vec()
             }
             Call::UpdateRestore(body) => {
-                self.controller.restore.update_restore(decode(body)?, &call).await?.encode_to_vec()
+                restore.update_restore(decode(body)?, &call).await?.encode_to_vec()
             }
             Call::Look(_) => self.answer_look()?,
             Call::GetStandby(_) => self.get_standby().await?.encode_to_vec(),
             Call::ChangeStandby(body) => {
                 Box::pin(self.change_standby(decode(body)?)).await?.encode_to_vec()
             }
-            Call::SetClosed(body) => self
-                .controller
-                .restore
-                .set_keyspace_closed(decode(body)?, &call)
-                .await?
-                .encode_to_vec(),
+            Call::SetClosed(body) => {
+                restore.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
+            }
         })
     }
 

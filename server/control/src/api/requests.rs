@@ -7,7 +7,6 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::peer::elastic::Kind as Asked;
 use coracle_proto::reason::Fault;
-use futures_util::future::join;
 
 use crate::api::Api;
 use crate::reply::{decode, try_again, unknown_request};

@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use crate::backup::record::{AttemptId, Backups};
-use crate::controller::Leader;
+use crate::fake_cluster::Leader;
 use crate::records::{RESTORES, put};
 use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, next_controller, start};
 

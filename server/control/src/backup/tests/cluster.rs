@@ -31,8 +31,8 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use crate::controller::{Controller, Leader};
-use crate::fake_cluster::{Answered, FirstNode, ScriptedPeers, start_host};
+use crate::controller::Controller;
+use crate::fake_cluster::{Answered, FirstNode, Leader, ScriptedPeers, start_host};
 use crate::node_backup::{Uploader, UploaderParts};
 use crate::plane::ControlPlane;
 use crate::records::Records;

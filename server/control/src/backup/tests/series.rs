@@ -20,7 +20,7 @@ use super::continuous::{Feed, backed_up, chain, continuous, finalize, soon};
 use super::{backup, complete, create, latest, run_until, single};
 use crate::api::Api;
 use crate::backup::record::{Backups, Entry};
-use crate::controller::Leader;
+use crate::fake_cluster::Leader;
 use crate::recovery::Plan;
 
 pub(super) fn bucket(nodes: &Nodes, name: &str) -> Arc<dyn Bucket> {

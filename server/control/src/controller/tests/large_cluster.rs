@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{member, start_with};
 use crate::agent::RECONCILE_INTERVAL;
-use crate::controller::Leader;
-use crate::fake_cluster::{Answered, ScriptedPeers};
+use crate::fake_cluster::{Answered, Leader, ScriptedPeers, known_node};
 
 /// The last node, and the last shard. The meta group is on n1; each other node has the sole voter
 /// of the shard with its id.
