@@ -24,8 +24,6 @@ pub(super) enum Kind {
 pub(super) struct Package {
     pub(super) name: String,
     pub(super) version: String,
-    /// The SPDX expression of its manifest.
-    pub(super) licence: Option<String>,
     /// Declared dependencies, by package name.
     pub(super) dependencies: Vec<(String, Kind)>,
     /// Whether the package has a build script.
@@ -39,7 +37,6 @@ impl Package {
         Package {
             name: name.to_owned(),
             version: version.to_owned(),
-            licence: Some("MIT".to_owned()),
             dependencies: Vec::new(),
             build_script: false,
             links: None,
@@ -65,7 +62,6 @@ impl Package {
         Package {
             name: text("name").expect("a package has a name"),
             version: text("version").expect("a package has a version"),
-            licence: text("license"),
             dependencies: dependencies
                 .map(|dependency| {
                     let name = dependency["name"].as_str().expect("a dependency has a name");

@@ -1,4 +1,4 @@
-//! Checks that `THIRD-PARTY-LICENSES.md` is current. `./x fix` regenerates it, and `licences.rs`
+//! Checks that `THIRD-PARTY-LICENSES.md` is current. `./x fix` regenerates it, and cargo-deny
 //! checks that the licences are allowed.
 
 use std::collections::BTreeSet;
