@@ -6,7 +6,7 @@ parts, which always run in this order (default: build pack check):
   pack     make the packages and SHA256SUMS
   check    install, run, upgrade and remove each package on test machines; needs root,
            except for the wheel and the npm package. Without the image, the chart is only rendered
-  source   check `cargo install --git`, and the client as a git dependency
+  source   check `cargo install --git`, also on a full disk, and the client as a git dependency
   cluster  check only the checkout's chart, on a Kubernetes; needs root, and takes any build
            as --program
   alpine   build, pack and check the wheel and the npm package for musl; needs Docker or Podman

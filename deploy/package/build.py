@@ -100,7 +100,7 @@ def bench() -> Path:
     return BENCH
 
 
-def rocksdb_variables(directory: str) -> dict[str, str]:
+def _rocksdb_variables(directory: str) -> dict[str, str]:
     """Returns the variables that make the binding use a built RocksDB."""
     return {
         "ROCKSDB_LIB_DIR": directory,
@@ -134,7 +134,7 @@ def _cargo_build(tree: Path, revision: str, *targets: str, verb: str = "build") 
     # Release 0.1.0 has no such script, and the same RocksDB as its successor.
     script = tree / "storage/build-rocksdb"
     script = script if script.exists() else CHECKOUT / "storage/build-rocksdb"
-    env |= rocksdb_variables(run("bash", script, CACHE, env=env, live=True).strip())
+    env |= _rocksdb_variables(run("bash", script, CACHE, env=env, live=True).strip())
     env |= {"CARGO_TARGET_DIR": str(CACHE / "target"), "CORACLE_GIT": revision}
     known = tomllib.loads((tree / "cli/Cargo.toml").read_text())["features"]
     features = ",".join(f"coracle-cli/{name}" for name in FEATURES if name in known)
