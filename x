@@ -2,7 +2,7 @@
 # Builds, tests and runs Coracle. `./x help` lists the commands.
 #
 # Build output is cached per user in $CORACLE_CACHE (default ~/.cache/coracle), so that a second
-# clone reuses it. Each command selects one of the profiles at the end of Cargo.toml.
+# clone reuses it; clones take turns. Each command selects one of the profiles in Cargo.toml.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 cache="${CORACLE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/coracle}"
@@ -88,10 +88,11 @@ install_packages() {
 # Runs a cargo command on this checkout, under the path that all checkouts share.
 cargo() { command cargo "$1" --manifest-path "$CARGO_TARGET_DIR/root/Cargo.toml" "${@:2}"; }
 
+# Also keeps other checkouts away from the builds, until this script or what it executes has ended.
 fetch() {
   type -P cargo >/dev/null || die "cargo is missing: install Rust with rustup (https://rustup.rs), then run again"
   install_packages "${packages[@]}"
-  python3 -B .cargo/share_builds.py . "$CARGO_TARGET_DIR"
+  python3 -B .cargo/share_builds.py . "$CARGO_TARGET_DIR" $$
   cargo fetch --locked --quiet
 }
 
@@ -120,13 +121,14 @@ use_profile() {
 }
 chosen_program=${CORACLE_PROGRAM:-}
 
-# Spares plain `cargo` the binding's own slow build of RocksDB.
+# Gives plain `cargo` the RocksDB that `use_profile` has chosen.
 configure_cargo() {
-  local dir
-  dir=$(storage/build-rocksdb "$cache")
+  local name
   {
-    printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\n' "$dir"
-    printf 'ROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_ROCKSDB_SOURCE = "%s"\n' "$dir/include" "$dir/source"
+    printf '# Written by ./x setup.\n[env]\n'
+    for name in ROCKSDB_LIB_DIR ROCKSDB_INCLUDE_DIR CORACLE_ROCKSDB_SOURCE; do
+      printf '%s = "%s"\n' "$name" "${!name}"
+    done
     # Only GNU ld needs this. On x86-64, it would keep `use_profile` from linking the download.
     [[ $(uname -m) == x86_64 ]] || printf 'ROCKSDB_STATIC = "1"\n'
   } >.cargo/rocksdb.toml
@@ -183,10 +185,12 @@ demo_endpoints() {
   python3 -c 'import json, sys; print(*json.load(sys.stdin)["endpoints"], sep=",")' <<<"$context"
 }
 
+previous_commit() { sed -n 's/^PREVIOUS_COMMIT = "\(.*\)"/\1/p' deploy/package/release.py; }
+
 # Builds the previous release once, without optimization, and prints the path of its program.
 build_previous() {
   local commit dir rocksdb
-  commit=$(sed -n 's/^PREVIOUS_COMMIT = "\(.*\)"/\1/p' deploy/package/release.py)
+  commit=$(previous_commit)
   dir=$cache/releases/$commit
   if [[ ! -x $dir/coracle ]]; then
     git cat-file -e "$commit^{commit}" || die "the previous release is commit $commit: git fetch --unshallow"
@@ -217,10 +221,10 @@ second_tier="not ($first_tier) & not (package(coracle-jepsen) & test(::long::))"
 # The tests that use real time, and so mostly wait.
 waiting='package(coracle-cli) | package(coracle-server) | package(coracle-benches)'
 
-# The sizes of the first two tiers. `./x test long` and plain `cargo test` use the tests' own.
-use_small_sizes() {
-  export CORACLE_SIM_SEEDS=${CORACLE_SIM_SEEDS:-8} CORACLE_LOG_HISTORIES=${CORACLE_LOG_HISTORIES:-100}
-  export CORACLE_KILL_ROUNDS=${CORACLE_KILL_ROUNDS:-3} CORACLE_EPILOGUE=${CORACLE_EPILOGUE:-0}
+# Only one suite of the first two tiers has time for the harness's epilogue.
+prepare_tests() {
+  use_profile dev
+  export CORACLE_EPILOGUE=${CORACLE_EPILOGUE:-0}
 }
 
 # Makes the script end with a table of its suites, and with exit code 1 if one has failed.
@@ -232,19 +236,29 @@ report_suites() {
 
 print_suites() {
   local code=0
-  printf '\n%-24s %7s\n' suite seconds
+  # Only an interrupted `beside` leaves its output behind.
+  cat "$results"/*.log 2>/dev/null || true
+  printf '\n%-24s %7s %9s\n' suite seconds processor
   cat "$results/table"
-  printf '%-24s %7d\n' "in all" "$SECONDS"
+  printf '%-24s %7d %9d\n' "in all" "$SECONDS" \
+    "$(awk '{ sum += $(NF - 1) } END { print sum + 0 }' "$results/table")"
   if grep -q FAILED "$results/table"; then code=1; fi
   rm -r "$results"
   ((code == 0)) || exit 1
 }
 
-# suite NAME COMMAND…: runs the command for that table, and goes on after a failure.
+# suite NAME COMMAND…: runs the command for that table, and goes on after a failure. Its processor
+# time omits the processes for which nobody has waited. `set -e` does not apply within a function.
 suite() {
-  local start=$SECONDS verdict=passed
-  "${@:2}" || verdict=FAILED
-  printf '%-24s %7d  %s\n' "$1" $((SECONDS - start)) "$verdict" >>"$results/table"
+  local start=$SECONDS verdict=passed times=$results/times.$BASHPID
+  : >"$times"
+  (
+    trap 'times >"$times"' EXIT
+    "${@:2}"
+  ) || verdict=FAILED
+  printf '%-24s %7d %9d  %s\n' "$1" $((SECONDS - start)) \
+    "$(awk -F '[ms ]+' '{ sum += 60 * ($1 + $3) + $2 + $4 } END { print int(sum + 0.5) }' "$times")" \
+    "$verdict" >>"$results/table"
 }
 
 # Builds the targets that the suites need. None can run if that fails.
@@ -273,52 +287,72 @@ test_matching() {
     --workspace "${targets[@]}" --filterset "$@"
 }
 
-# Their number does not follow the cores: they share the ports of `port_range` in cli/tests.
-test_waiting() { test_matching "($1) & ($waiting)" --test-threads 3; }
+# The tests of `tier` run in two lanes. Those that mostly wait leave the processor to the others.
+test_computing() { suite "crates and simulations" test_matching "($tier) & not ($waiting)"; }
 
-# Each tier has two lanes.
-first_computing() { suite "crates and seeds" test_matching "($first_tier) & not ($waiting)"; }
-
-first_waiting() { suite "real time" test_waiting "$first_tier"; }
+# A large cluster counts as two tests (.config/nextest.toml). The number does not follow the cores:
+# they share the ports of `port_range` in cli/tests.
+test_waiting() { suite "real time" test_matching "($tier) & ($waiting)" --test-threads 4; }
 
 second_computing() {
-  suite "units and simulations" test_matching "($second_tier) & not ($waiting)"
+  test_computing
   suite "examples in docs" cargo test --locked --quiet --no-fail-fast --workspace --doc
 }
 
 second_waiting() {
-  suite "real time" test_waiting "$second_tier"
-  suite "recovery and epilogue" env CORACLE_EPILOGUE=1 "$out/coracle-jepsen" recover --nodes 3
-  test_clients
-  suite console check_console test
+  test_waiting
+  test_programs
 }
+
+# CI has two lanes for both tiers together. Clippy gets only the processor time that is left. It comes
+# last, because it would keep every other call of cargo waiting.
+ci_computing() {
+  second_computing
+  suite "lints of Rust" nice -n 14 ./x verify rust
+}
+
+# The lints of scripts end before `test_programs` starts, because both install the same tools.
+ci_waiting() {
+  beside ci_scripts test_waiting
+  test_programs
+}
+
+ci_scripts() { suite "lints of scripts" ./x verify scripts; }
 
 # beside COMPUTING WAITING: runs two functions at once. The first has a lower priority, because real
 # clusters have deadlines, and its output comes last.
 beside() {
-  local computing ended
+  local computing ended log=$results/$1.log
   # A job started with & would ignore Ctrl-C.
   exec {computing}< <(
     # This fails if the priority is lower already.
     renice -n 5 -p "$BASHPID" &>/dev/null || true
-    "$1" &>"$results/log" && echo ended
+    "$1" &>"$log" && echo ended
   )
   "$2"
-  say "waiting for the other tests, which write to $results/log"
+  say "waiting for the other suites, which write to $log"
   read -r ended <&"$computing" || true
-  cat "$results/log"
+  cat "$log" && rm "$log"
   [[ $ended ]] || die "$1 was interrupted"
+}
+
+# Runs the suites that start the built programs. Those with the shortest deadlines come last, when
+# the simulations have ended.
+test_programs() {
+  suite "recovery and epilogue" env CORACLE_EPILOGUE=1 "$out/coracle-jepsen" recover --nodes 3
+  suite console check_console test
+  test_clients
 }
 
 # Runs the tests of the Python, Node.js and Go packages, and of the example application.
 test_clients() {
   suite "clients' setup" develop "$out"
-  suite client/python env -C client/python .venv/bin/python -B -m pytest -q -p no:cacheprovider
-  suite client/node env -C client/node npm test --silent
-  suite client/go client/go/check test
   suite "client/go's driver" client/go/check driver
   suite "clients under faults" "$out/coracle-jepsen" clients --quick
   suite "live poll" check_poll
+  suite client/go client/go/check test
+  suite client/python env -C client/python .venv/bin/python -B -m pytest -q -p no:cacheprovider
+  suite client/node env -C client/node npm test --silent
 }
 
 # Loads the example application while leaders are killed, and checks its sums.
@@ -329,6 +363,8 @@ check_poll() {
 
 # Runs the Rust tests that the first two tiers shorten or skip, and those of RocksDB.
 test_long() {
+  export CORACLE_SIM_SEEDS=${CORACLE_SIM_SEEDS:-50} CORACLE_LOG_HISTORIES=${CORACLE_LOG_HISTORIES:-500}
+  export CORACLE_KILL_ROUNDS=${CORACLE_KILL_ROUNDS:-20} CORACLE_EPILOGUE=${CORACLE_EPILOGUE:-1}
   suite storage test_crate storage
   suite jepsen test_crate jepsen --test it
   suite kill_all test_crate cli --test it -- e2e::kill_all::
@@ -388,6 +424,30 @@ verify_scripts() {
   check_console lint
 }
 
+# Checks the Rust files, and the licences and bans of their dependencies.
+verify_rust() {
+  cargo fmt --all --check
+  deny --frozen licenses bans sources
+  cargo clippy --locked --workspace --all-targets -- -D warnings
+  RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
+}
+
+# deny FLAG CHECK…: runs checks of cargo-deny. With --frozen they need no network.
+deny() {
+  local program
+  program=$(deploy/tool cargo-deny) && "$program" --workspace "$1" check --config .config/deny.toml "${@:2}"
+}
+
+# Compares the Rust client's API with that of the previous release. Before 1.0.0, the versions alone
+# would allow any change. conda-forge lacks this tool, so the first call compiles it.
+compare_client() {
+  local version=0.51.0 root
+  root=$cache/tools/cargo-semver-checks-$version
+  CARGO_TARGET_DIR=$root/target command cargo install --locked --root "$root" "cargo-semver-checks@$version" &&
+    "$root/bin/cargo-semver-checks" semver-checks --package coracle-client --release-type minor \
+      --baseline-rev "$(previous_commit)"
+}
+
 # --- commands ----------------------------------------------------------------------------------
 
 command="${1:-help}"
@@ -396,7 +456,7 @@ case "$command" in
   setup)
     use_profile dev
     configure_cargo
-    say "ready: cargo build, ./x demo, ./x test"
+    say "ready: cargo build, cargo test and rust-analyzer use the RocksDB in $ROCKSDB_LIB_DIR"
     ;;
   demo)
     use_profile dev
@@ -424,17 +484,17 @@ case "$command" in
       "$poll_python" -B -m uvicorn --app-dir docs/poll web:app "$@"
     ;;
   test)
-    if [[ $* == long ]]; then use_profile sim; else use_profile dev && use_small_sizes; fi
+    if [[ $* == long ]]; then use_profile sim; else prepare_tests; fi
     case "$*" in
       '')
-        nextest=$(deploy/tool cargo-nextest) targets=(--test it)
+        nextest=$(deploy/tool cargo-nextest) targets=(--test it) tier=$first_tier
         report_suites
         build_suites "${targets[@]}"
-        beside first_computing first_waiting
+        beside test_computing test_waiting
         say "./x test more runs the other tests of CI"
         ;;
       more)
-        nextest=$(deploy/tool cargo-nextest) targets=(--tests)
+        nextest=$(deploy/tool cargo-nextest) targets=(--tests) tier=$second_tier
         report_suites
         build_suites --lib --bins --tests --examples
         beside second_computing second_waiting
@@ -467,11 +527,24 @@ case "$command" in
     CORACLE_CACHE=$cache exec python3 -B client/frameworks "$@"
     ;;
   verify)
+    [[ $* =~ ^(scripts|rust)?$ ]] || die "usage: ./x verify [scripts|rust]"
     use_profile dev
-    cargo fmt --all --check
-    verify_scripts
-    cargo clippy --locked --workspace --all-targets -- -D warnings
-    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
+    [[ $* == rust ]] || verify_scripts
+    [[ $* == scripts ]] || verify_rust
+    ;;
+  ci)
+    prepare_tests
+    nextest=$(deploy/tool cargo-nextest) targets=(--tests) tier="($first_tier) | ($second_tier)"
+    report_suites
+    build_suites --lib --bins --tests --examples
+    beside ci_computing ci_waiting
+    ;;
+  audit)
+    fetch
+    report_suites
+    suite "advisories of Rust" deny --locked advisories
+    suite "advisories of Go" client/go/check advisories
+    suite "API of the Rust client" compare_client
     ;;
   fix)
     use_profile dev
@@ -539,9 +612,11 @@ case "$command" in
 ./x test long           run more seeds, crashes and kills, on the RocksDB that we ship
 ./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
 ./x test console        test the console, also in a browser
-./x setup     prepare plain `cargo`: install packages, build the RocksDB that we ship
+./x setup     prepare plain `cargo` and rust-analyzer, so that they compile no RocksDB
 ./x clients   run Python and Node.js frameworks against a real cluster
-./x verify    check formatting, lints and docs (read-only)
+./x verify [scripts|rust]   check formatting, lints, licences and docs (read-only)
+./x ci        run `test`, `test more` and `verify` at once
+./x audit     check advisories, and the Rust client's API against the last release; needs internet
 ./x fix       format, regenerate files, apply lints
 ./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package
 ./x sim       run simulated clusters

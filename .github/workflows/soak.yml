@@ -1,4 +1,4 @@
-# Runs `./x soak` every night, and keeps the logs if a part fails.
+# Runs `./x soak` and `./x audit` every night, and keeps the logs if a part of the former fails.
 name: soak
 on:
   schedule:
@@ -33,3 +33,15 @@ jobs:
         with:
           name: logs
           path: /tmp/soak/**/*.log
+  audit:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:bookworm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The Rust client is compared with the commit of the release before.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: ./x audit

@@ -6,10 +6,12 @@ mod long;
 use std::process::{Command, Output};
 
 /// Number of seeds; `CORACLE_SIM_SEEDS` overrides it.
-const SEEDS_DEFAULT: &str = "50";
+const SEEDS_DEFAULT: &str = "8";
 
 fn sim(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-jepsen"));
+    // The epilogue is left to the long runs, which ask for it.
+    command.env("CORACLE_EPILOGUE", std::env::var("CORACLE_EPILOGUE").as_deref().unwrap_or("0"));
     command.arg("sim").args(args).output().expect("the harness starts")
 }
 

@@ -4,7 +4,7 @@
 use coracle_storage::log::testing::{HistoryReport, run_history};
 use coracle_storage_env::Mutant;
 
-const HISTORIES_DEFAULT: u64 = 500;
+const HISTORIES_DEFAULT: u64 = 100;
 
 fn number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;

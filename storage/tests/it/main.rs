@@ -22,3 +22,9 @@ mod state_harness;
 mod state_row_cache;
 mod state_sweep;
 mod state_versions;
+
+#[cfg(not(fault_env))]
+#[test]
+fn state_power() {
+    panic!("the tests of power cuts need RocksDB's private headers: run `./x setup` first");
+}

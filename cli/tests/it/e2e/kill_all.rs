@@ -18,7 +18,7 @@ const ACKNOWLEDGEMENTS_MIN: u64 = 1_000;
 /// Returns the number of rounds. `CORACLE_KILL_ROUNDS` overrides it.
 fn rounds() -> u32 {
     let rounds = std::env::var("CORACLE_KILL_ROUNDS").ok();
-    rounds.map_or(20, |rounds| rounds.parse().expect("CORACLE_KILL_ROUNDS is a number"))
+    rounds.map_or(3, |rounds| rounds.parse().expect("CORACLE_KILL_ROUNDS is a number"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,20 +1,21 @@
 //! Enforces workspace conventions that a reviewer would otherwise have to remember.
 //!
 //! Covers sources, documents and the dependency graph. Does not repeat the checks of rustfmt,
-//! clippy or rustdoc (`./x verify`).
+//! clippy, rustdoc or cargo-deny (`./x verify`).
 //!
 //! Each rule is a function from the files or the dependency graph to a list of violations. A small
 //! fixture shows that the rule can fail.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod checkouts;
 mod documents;
 mod edges;
 mod features;
 mod graph;
-mod licences;
 mod lints;
 mod manifests;
+mod native;
 mod sources;
 mod third_party;
 mod tree;
