@@ -86,7 +86,7 @@ impl Admin {
         // though, so its one attempt gets all of it.
         let node_timeout = match effect {
             Effect::Change => self.timeout(),
-            Effect::Read | Effect::IdempotentChange => self.driver.watcher.attempt_timeout(),
+            _ => self.driver.watcher.attempt_timeout(),
         };
         self.call_any_within(self.timeout(), node_timeout, effect, call).await
     }
