@@ -16,7 +16,8 @@ use crate::failure::{Exit, Failure};
 use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
-/// Why a standby is outdated whose keys are newer than those of a base.
+/// Why a standby is outdated whose keys are newer than those of a base. A promotion compares
+/// `StandbyRecord.outdated` with it, whatever release wrote that, so it is data and must not change.
 pub(super) const LOST_UNMARKED: &str =
     "the standby has writes that the primary has lost since, as in a recovery";
 

@@ -208,7 +208,8 @@ pub fn balancer_status(
         let plan = make_plan(records, observed, Goal::Balance, now);
         let stuck = observed.damaged.len();
         if stuck > 0 {
-            reasons.push(format!("{stuck} replicas lack the disk space to catch up"));
+            let text = format!("{stuck} replicas lack the disk space to catch up");
+            reasons.push(Obstacle::new(StallCause::DiskSpace, text));
         }
         reasons.extend(full_disks::reasons(records, observed));
         reasons.extend(observed.split_refusals.values().cloned());
