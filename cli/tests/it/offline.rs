@@ -245,7 +245,7 @@ fn values_that_cannot_be_read_write_nothing() {
     let home = home();
     let missing = run(&home, &["put", "a", "@/no/such/file"], 1);
     assert!(text(&missing.stderr).contains("/no/such/file"));
-    assert!(text(&missing.stderr).contains("next: @ names a file"));
+    assert!(text(&missing.stderr).contains("nothing was written: @ names a file"));
     let mut child = coracle(home.path(), &["put", "a", "-"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
