@@ -290,9 +290,8 @@ test_matching() {
 # The tests of `tier` run in two lanes. Those that mostly wait leave the processor to the others.
 test_computing() { suite "crates and simulations" test_matching "($tier) & not ($waiting)"; }
 
-# A large cluster counts as two tests (.config/nextest.toml). The number does not follow the cores:
-# they share the ports of `port_range` in cli/tests.
-test_waiting() { suite "real time" test_matching "($tier) & ($waiting)" --test-threads 4; }
+# Their number does not follow the cores: they share the ports of `port_range` in cli/tests.
+test_waiting() { suite "real time" test_matching "($tier) & ($waiting)" --test-threads 3; }
 
 second_computing() {
   test_computing
@@ -304,20 +303,20 @@ second_waiting() {
   test_programs
 }
 
-# CI has two lanes for both tiers together. Clippy gets only the processor time that is left. It comes
+# The second tier's lanes with the lints. Clippy gets only the processor time that is left. It comes
 # last, because it would keep every other call of cargo waiting.
-ci_computing() {
+linting_computing() {
   second_computing
   suite "lints of Rust" nice -n 14 ./x verify rust
 }
 
 # The lints of scripts end before `test_programs` starts, because both install the same tools.
-ci_waiting() {
-  beside ci_scripts test_waiting
+linting_waiting() {
+  beside lint_scripts test_waiting
   test_programs
 }
 
-ci_scripts() { suite "lints of scripts" ./x verify scripts; }
+lint_scripts() { suite "lints of scripts" ./x verify scripts; }
 
 # beside COMPUTING WAITING: runs two functions at once. The first has a lower priority, because real
 # clusters have deadlines, and its output comes last.
@@ -493,11 +492,15 @@ case "$command" in
         beside test_computing test_waiting
         say "./x test more runs the other tests of CI"
         ;;
-      more)
+      more | 'more --verify')
         nextest=$(deploy/tool cargo-nextest) targets=(--tests) tier=$second_tier
         report_suites
         build_suites --lib --bins --tests --examples
-        beside second_computing second_waiting
+        if [[ $* == more ]]; then
+          beside second_computing second_waiting
+        else
+          beside linting_computing linting_waiting
+        fi
         ;;
       long)
         report_suites
@@ -531,13 +534,6 @@ case "$command" in
     use_profile dev
     [[ $* == rust ]] || verify_scripts
     [[ $* == scripts ]] || verify_rust
-    ;;
-  ci)
-    prepare_tests
-    nextest=$(deploy/tool cargo-nextest) targets=(--tests) tier="($first_tier) | ($second_tier)"
-    report_suites
-    build_suites --lib --bins --tests --examples
-    beside ci_computing ci_waiting
     ;;
   audit)
     fetch
@@ -609,13 +605,13 @@ case "$command" in
 ./x poll check [--seconds S] [--voters N]   load it while leaders are killed, and check its sums
 ./x test      run the integration tests, some simulation seeds, and the main end-to-end tests
 ./x test more           run the unit tests and the other simulations and end-to-end tests; test the clients and the page
+./x test more --verify  also run `verify` meanwhile, as CI does
 ./x test long           run more seeds, crashes and kills, on the RocksDB that we ship
 ./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
 ./x test console        test the console, also in a browser
 ./x setup     prepare plain `cargo` and rust-analyzer, so that they compile no RocksDB
 ./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify [scripts|rust]   check formatting, lints, licences and docs (read-only)
-./x ci        run `test`, `test more` and `verify` at once
 ./x audit     check advisories, and the Rust client's API against the last release; needs internet
 ./x fix       format, regenerate files, apply lints
 ./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package

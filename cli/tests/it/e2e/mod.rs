@@ -52,8 +52,8 @@ const FEW_SHARDS: u32 = 3;
 /// Shards of the clusters that move, reshape or fail over, so that each node has several.
 const MANY_SHARDS: u32 = 16;
 
-/// Allows one cluster at a time, because they would compete for CPU and time out. Where each test is
-/// a process, `.config/nextest.toml` decides.
+/// Allows one cluster at a time, as `.config/nextest.toml` does where each test is a process.
+/// Concurrent clusters would compete for CPU and time out.
 static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A test's cluster, with the lock that excludes other tests.
