@@ -26,7 +26,7 @@ impl Api<'_> {
         }
         // Read before the record: a running comparison may have fixed its version before the call.
         let running = u64::from(state.is_running.load(Ordering::SeqCst));
-        let (record, map) = record::load(&self.records).await?;
+        let (record, map) = record::load(self.records).await?;
         find_shard(&map, request.shard)?;
         let next = record.sequence + 1 + running;
         let sequence = if request.sequence == 0 { next } else { request.sequence.min(next) };
@@ -42,7 +42,7 @@ impl Api<'_> {
 
     pub(crate) async fn request_rebuild(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::RebuildReplicaRequest = decode(body)?;
-        let (record, map) = record::load(&self.records).await?;
+        let (record, map) = record::load(self.records).await?;
         let (shard, replica) = find_replica(&map, &request)?;
         // This mark changes nothing, but shows that the node would follow the real one.
         let test = peer::MarkReplica { shard: shard.id, replica: replica.id, ..Default::default() };
@@ -60,7 +60,7 @@ impl Api<'_> {
         let remaining_nodes = check_rebuild(&record, shard, replica, &statuses)?;
         if !request.validate_only {
             let request = v1::RebuildReplicaRequest { replica: replica.id, ..request };
-            record::change(&self.records, |record, map| {
+            record::change(self.records, |record, map| {
                 // Another request may have marked a replica in the meantime.
                 let (shard, replica) = find_replica(map, &request)?;
                 check_rebuild(record, shard, replica, &statuses)?;

@@ -46,7 +46,7 @@ impl StandbyWatch {
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
-    pub(super) fn is_clear_or_look(&self) -> bool {
+    pub(crate) fn is_clear_or_look(&self) -> bool {
         let is_clear = self.cleared_at.lock().is_some_and(|at| at.elapsed() < CLEAR_MAX);
         if !is_clear {
             self.asked.notify_one();
@@ -72,10 +72,11 @@ impl Controller {
         self.standby.warning.lock().clone()
     }
 
-    /// Runs the rounds, the first one at once: nodes may be waiting for it.
+    /// Runs a round after each interval, and when a node waits for one.
     pub(crate) async fn watch_role(&self) {
         let mut has_failed = false;
         loop {
+            let _ = timeout(INTERVAL, self.standby.asked.notified()).await;
             self.report_standby().await;
             let result = self.look_for_successor().await;
             self.rounds.record("check whether a standby has taken over", &result);
@@ -83,7 +84,6 @@ impl Controller {
                 tracing::warn!(%fault, "cannot check whether a standby has taken over");
             }
             has_failed = result.is_err();
-            let _ = timeout(INTERVAL, self.standby.asked.notified()).await;
         }
     }
 

@@ -47,6 +47,7 @@ async fn an_ended_term_clears_its_gauges_at_once_and_finishes_its_turns() {
     let peers = Arc::new(Unanswering::default());
     let (controller, _) = start_with(map.clone(), peers.clone()).await;
     controller.map.update_from_proto(&map).expect("a valid map");
+    assert!(!controller.standby.is_clear_or_look(), "which starts the round that warns");
     let asked = || peers.0.load(Ordering::SeqCst);
     let mut loops = std::pin::pin!(run_loops(&controller));
     let busy = async {
