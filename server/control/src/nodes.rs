@@ -27,12 +27,16 @@ pub(crate) struct Nodes {
     identity_store: Arc<dyn IdentityStore>,
     /// Rounds of upload updates since this node started, whichever controller sent them.
     pub(crate) upload_rounds: AtomicU64,
+    /// Held while a superseded cluster's retirement is completed or taken back. It outlasts a term,
+    /// because a request of an ended one can write again once this node is re-elected.
+    pub(crate) retiring: tokio::sync::Mutex<()>,
 }
 
 impl Nodes {
     pub(crate) fn new(parts: &ControlParts, local: Agent) -> Nodes {
         let (commands, identity_store) = (parts.commands.clone(), parts.identity_store.clone());
-        Nodes { local, commands, identity_store, upload_rounds: AtomicU64::new(0) }
+        let retiring = tokio::sync::Mutex::new(());
+        Nodes { local, commands, identity_store, upload_rounds: AtomicU64::new(0), retiring }
     }
 
     /// Sends a command and waits for the reply. `Err` is a transport failure, not the node's

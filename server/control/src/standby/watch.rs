@@ -32,8 +32,6 @@ pub(crate) struct StandbyWatch {
     /// When the controller last found no successor or had waited long enough for the
     /// bucket. `None` once it has found one.
     cleared_at: Mutex<Option<Instant>>,
-    /// Held while a superseded cluster's retirement is completed or taken back.
-    retiring: tokio::sync::Mutex<()>,
     /// Starts the next round early.
     asked: Notify,
 }
@@ -41,8 +39,7 @@ pub(crate) struct StandbyWatch {
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
         let (cleared_at, asked) = (Mutex::default(), Notify::new());
-        let (warning, retiring) = (Mutex::default(), tokio::sync::Mutex::new(()));
-        StandbyWatch { metrics, warning, cleared_at, retiring, asked }
+        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
@@ -108,7 +105,7 @@ impl Controller {
             return Ok(());
         }
         let backups = self.backup.record_has_deltas().await?;
-        let retiring = self.standby.retiring.lock().await;
+        let retiring = self.nodes.retiring.lock().await;
         let recorded = match self.cached_role() {
             Some(ClusterRole::Retired) => self.records.load_standby().await?.1.retirement,
             _ => None,
@@ -159,7 +156,7 @@ impl Controller {
     /// Reopens a superseded cluster whose markers are gone. If it stops after the backups, the next
     /// round stops those again.
     pub(super) async fn reinstate(&self) -> Result<(v1::ShardMap, StandbyRecord), Fault> {
-        let _retiring = self.standby.retiring.lock().await;
+        let _retiring = self.nodes.retiring.lock().await;
         self.backup.resume(&self.records.load().await?.map.cluster_id).await?;
         let changing = self.records.change_standby(|all, record| {
             roles::reinstate(&mut all.map, record);
