@@ -125,6 +125,10 @@ impl Overload {
         let clients = connect(&cluster.addresses(), CLIENTS)?;
         let own = System::from_clients(&clients, "default", loaded.checker.clone());
         let streams = self.has_streams.then(|| Streams::start(&clients));
+        if self.has_streams {
+            // The watches open before the servers are limited and loaded.
+            sleep_until(Instant::now() + TIMEOUT).await;
+        }
         self.measure(subject(OWN, own, streams), workload, results, progress).await?;
         drop(clients);
         if self.has_streams {
