@@ -76,7 +76,8 @@ fn a_new_subscription_keeps_its_changes_through_an_outage_before_the_first_round
         let client = new_client(cluster, "operator").await;
         let mailer = client.subscribe("mailer");
         mailer.create(NewSubscription::new("default")).await.expect("created");
-        let start = mailer.info().await.expect("its cursor").acknowledged;
+        // Without a change that waits, the cursor would move on by itself.
+        let waiting = client.put("order", "new").await.expect("a put").version;
         sleep(Duration::from_millis(100)).await;
         (0..3).for_each(|at| cluster.crash(at, Down::Process, Loss::All));
         sleep(Duration::from_secs(120)).await;
@@ -88,7 +89,9 @@ fn a_new_subscription_keeps_its_changes_through_an_outage_before_the_first_round
             sleep(Duration::from_secs(wait_s)).await;
             assert_writable(cluster).await;
             let reader = new_client(cluster, "reader").await;
-            let keys = reader.keyspace("default").scan(..).at(start).stream();
+            let cursor = reader.subscribe("mailer").info().await.expect("its cursor").acknowledged;
+            assert!(cursor < waiting, "the cursor has passed a change");
+            let keys = reader.keyspace("default").scan(..).at(cursor).stream();
             keys.try_collect::<Vec<_>>().await.expect("every shard has the cursor's version");
         }
     });
