@@ -5,6 +5,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const vm = require("node:vm");
 const { Check, Client, CoracleError, Delete, Increment, Put } = require("coracle-kv");
+const { mailbox } = require("../lib/mailbox.js");
 const { inMemory } = require("./support.js");
 
 const INVALID = { kind: "InvalidArgument", outcome: "not_applied" };
@@ -198,11 +199,13 @@ test("a slow reader renews its scan within a page", async (t) => {
   const keys = Array.from({ length: 40 }, (_, index) => `k/${10 + index}`);
   await Promise.all(keys.map((key) => kv.put(key, "v".repeat(2_000))));
   const [found, now] = [[], Date.now];
-  const scans = t.mock.method(kv, "scanPages");
+  const sent = t.mock.method(mailbox(), "send");
   t.mock.method(Date, "now", () => now() + Math.min(found.length, 3) * 40_000);
   for await (const item of kv.scan({ pageBytes: 16_384 })) found.push(item.key);
   assert.deepEqual(found, keys);
-  assert.equal(scans.mock.calls.filter((call) => call.arguments[0].resume).length, 3);
+  const scans = sent.mock.calls.map((call) => call.arguments[1]);
+  assert.equal(scans.filter((scan) => scan.pageBytes === 1).length, 3);
+  assert.ok(scans.every((scan) => scan.toEnd));
 });
 
 test("only a valid mark or a weaker consistency sends a read to the nearest replica", async (t) => {
