@@ -155,7 +155,7 @@ async fn split(admin: &Admin) -> Result<[ShardId; 2], String> {
     .await
 }
 
-/// Adds one node, or as many as the shards lack, and sees that the last one gets a voter.
+/// Adds one node, or as many as the shards lack, and sees that the last one gets a replica.
 async fn take_in_nodes(site: &mut impl Site, admin: &Admin) -> Result<(), String> {
     let mut map = wait_for_map(admin, |map| Ok(map.clone())).await?;
     let newcomer = loop {
@@ -170,20 +170,29 @@ async fn take_in_nodes(site: &mut impl Site, admin: &Admin) -> Result<(), String
             break id;
         }
     };
-    let map = wait_for_map(admin, |map| {
+    wait_for_map(admin, |map| {
         let lacking = shards(map).find(|shard| voters(map, shard).count() < map.voters_wanted);
-        lacking.map_or_else(|| Ok(map.clone()), |it| Err(format!("a shard lacks voters: {it:?}")))
+        lacking.map_or(Ok(()), |it| Err(format!("a shard lacks voters: {it:?}")))
     })
     .await?;
-    let held = || shards(&map).flat_map(|shard| voters(&map, shard).map(|node| (shard.id, node)));
-    if held().all(|(_, node)| node != newcomer) {
-        // The balancer would leave a small cluster as it is.
-        let zone = |node: NodeId| map.node(node).map(|node| &node.zone);
-        let source = held().max_by_key(|(_, node)| zone(*node) == zone(newcomer));
-        let (shard, from) = source.ok_or("no shard has a voter")?;
-        operate(admin, async || admin.move_replica(shard, from, newcomer).await.map(Some)).await?;
+    if let Some(moving) = eventually(async || begin_move_to(admin, newcomer).await).await? {
+        operate(admin, async || Ok(Some(moving.clone()))).await?;
     }
     set_balancer(admin, true).await
+}
+
+/// Begins to move a voter to a node, unless a repair has given it a voter or a read replica. The
+/// balancer would leave a small cluster as it is.
+async fn begin_move_to(admin: &Admin, to: NodeId) -> Result<Option<ClusterOperation>, String> {
+    let map = admin.map().await.map_err(text)?;
+    if shards(&map).flat_map(|shard| &shard.replicas).any(|it| it.node == to && !it.joining) {
+        return Ok(None);
+    }
+    let held = shards(&map).flat_map(|shard| voters(&map, shard).map(|node| (shard.id, node)));
+    let zone = |node: NodeId| map.node(node).map(|node| &node.zone);
+    let source = held.max_by_key(|(_, node)| zone(*node) == zone(to));
+    let (shard, from) = source.ok_or("no shard has a voter")?;
+    admin.move_replica(shard, from, to).await.map(Some).map_err(text)
 }
 
 /// Returns the zone with the fewest active nodes, among those that the cluster has ever had.
