@@ -30,8 +30,10 @@ use crate::cluster::SimCluster;
 
 /// The callers' numbers in the history, above those of all clients.
 const CALLERS: std::ops::Range<u32> = 1_000..1_005;
+/// Most calls of one caller in a burst. Gets must go on while a put commits.
+const CALLS_MAX: u64 = 8;
 /// Longest pause between two bursts.
-const PAUSE_MS_MAX: u64 = 400;
+const PAUSE_MS_MAX: u64 = 1_200;
 /// Time after which a caller gives up; a node forwards no get that has much less.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -47,18 +49,23 @@ pub(super) async fn run(run: &Run, stop: &watch::Receiver<bool>) {
     let mut written = 0;
     while is_wanted && !*stop.borrow() {
         let (kv, hot) = (&nodes[rng.below(nodes.len() as u64) as usize], rng.below(run.load.keys));
-        let spread_ms = [1, 4, 12][rng.below(3) as usize];
+        let (spread_ms, count) = ([2, 4, 12][rng.below(3) as usize], 1 + rng.below(CALLS_MAX));
         let calls = CALLERS.map(|caller| {
-            let key = key_name(if rng.one_in(4) { rng.below(run.load.keys) } else { hot });
-            written += 1;
-            let action = match rng.one_in(6) {
-                true => Action::Put { value: format!("plain-{written}") },
-                false => Action::Get,
+            let draw = |_| {
+                let key = key_name(if rng.one_in(8) { rng.below(run.load.keys) } else { hot });
+                written += 1;
+                let action = match rng.one_in(6) {
+                    true => Action::Put { value: format!("plain-{written}") },
+                    false => Action::Get,
+                };
+                (Duration::from_millis(rng.below(spread_ms)), key, action)
             };
-            let delay = Duration::from_millis(rng.below(spread_ms));
+            let drawn: Vec<_> = (0..count).map(draw).collect();
             async move {
-                sleep(delay).await;
-                call(run, kv.clone(), caller, key, action).await;
+                for (delay, key, action) in drawn {
+                    sleep(delay).await;
+                    call(run, kv.clone(), caller, key, action).await;
+                }
             }
         });
         join_all(calls).await;
