@@ -261,6 +261,8 @@ mutants! {
     TakesBeforeDue = "takes-before-due",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
+    /// A restore's import is applied at or below the GC threshold.
+    ImportPassesThreshold = "import-passes-threshold",
     /// A recovered cluster goes on in the series of its backup that holds the lost writes.
     RecoveryKeepsSeries = "recovery-keeps-series",
     /// A cluster on copied disks goes on in the original's series.
