@@ -44,7 +44,7 @@ func (c *clock) jump() time.Duration {
 func (c *cluster) checkedNowMs(ctx context.Context) (uint64, error) {
 	jump := c.jump()
 	if (jump - time.Duration(c.knownJump.Load())).Abs() > clockBound {
-		if err := c.retry(ctx, &call{persists: true}, c.fetchMap); err != nil {
+		if err := c.retry(ctx, &call{}, c.fetchMap); err != nil {
 			return 0, err
 		}
 		c.knownJump.Store(int64(jump))

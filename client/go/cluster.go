@@ -73,7 +73,7 @@ func connect(ctx context.Context, config Config, seeds []string) (*cluster, erro
 		c.cache = &cache{bytesMax: config.CacheBytes, keyspaces: map[string]*watched{}}
 	}
 	go c.followFiles()
-	if err := c.retry(ctx, &call{persists: true}, c.fetchFirstMap); err != nil {
+	if err := c.retry(ctx, &call{}, c.fetchFirstMap); err != nil {
 		c.close()
 		return nil, err
 	}

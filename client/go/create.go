@@ -42,7 +42,7 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, options Keyspa
 	case options.PrefixBytes != 0:
 		request.EntityRule = &v1.EntityRule{Kind: &v1.EntityRule_Prefix{Prefix: options.PrefixBytes}}
 	}
-	err := c.cluster.retry(ctx, &call{isWrite: true, persists: true}, func(ctx context.Context, n *node) error {
+	err := c.cluster.retry(ctx, &call{isWrite: true}, func(ctx context.Context, n *node) error {
 		_, err := v1.NewClusterServiceClient(n).CreateKeyspace(ctx, request)
 		return err
 	})
@@ -57,7 +57,7 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, options Keyspa
 func (c *Client) lookUp(ctx context.Context, name string) (info *v1.Keyspace) {
 	ctx, cancel := context.WithTimeout(ctx, c.cluster.attemptTimeout())
 	defer cancel()
-	_ = c.cluster.retry(ctx, &call{persists: true}, func(ctx context.Context, n *node) error {
+	_ = c.cluster.retry(ctx, &call{}, func(ctx context.Context, n *node) error {
 		err := c.cluster.fetchMap(ctx, n)
 		if info = c.cluster.routes.Load().keyspaces[name]; info != nil {
 			return nil

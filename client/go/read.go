@@ -63,7 +63,6 @@ type reading struct {
 	err        error
 
 	usesDeadline bool // See the field of resumable.
-	persists     bool // See the field of call.
 }
 
 func readingOf(options []ReadOption) *reading {

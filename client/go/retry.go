@@ -49,7 +49,6 @@ type call struct {
 	isWrite     bool
 	isPipelined bool
 	endsOnAbort bool     // An aborted commit is not repeated.
-	persists    bool     // An empty budget slows the call down, but does not end it.
 	outcome     Outcome  // Of all attempts so far; empty means NotApplied.
 	failed      []string // The address of each attempt that another node may do better.
 	id          *v1.RequestId
@@ -164,7 +163,8 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			break
 		}
 		pause, isPaid := c.pay(ctx, count.attempts, stays || e.addsLoad(verdict))
-		if !isPaid && !call.persists && call.outcome == "" { // A write in doubt must learn its outcome.
+		// An empty budget only slows down other calls, and a write in doubt, which must learn its outcome.
+		if !isPaid && call.isPipelined && call.outcome == "" {
 			break
 		}
 		sleep(ctx, max(min(pause, spare/2), e.RetryAfter))

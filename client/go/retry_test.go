@@ -256,7 +256,7 @@ func TestTheBudgetEndsRetriesButNoWriteInDoubt(t *testing.T) {
 	}
 }
 
-func TestTheBudgetEndsANewScanButNoBegunOneAndNoWatch(t *testing.T) {
+func TestTheBudgetEndsNoScanAndNoWatch(t *testing.T) {
 	t.Parallel()
 	node, overloaded := startScripted(t, distant("default")), status.Error(codes.ResourceExhausted, "overloaded")
 	var scans, watches atomic.Uint64
@@ -292,7 +292,7 @@ func TestTheBudgetEndsANewScanButNoBegunOneAndNoWatch(t *testing.T) {
 	watch(watcher, 2)
 	equal(t, []any{err, scanner.Spent(), watcher.Spent()}, []any{nil, 1, 1})
 	equal(t, []any{scan(scanner), scans.Load()}, []any{nil, 6})
-	fails(t, scan(scanner), coracle.Overloaded)
+	equal(t, []any{scan(scanner), scans.Load()}, []any{nil, 8}) // Not even at its first page.
 	watcher.Exhaust()
 	watch(watcher, 6)
 }

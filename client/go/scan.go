@@ -119,7 +119,7 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 		scan.Start, scan.End, scan.Prefix = keys.bounds()
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
-		pages.hasPages, pages.call.persists = true, r.persists || len(r.resume) > 0
+		pages.hasPages = true
 		pages.call.span = Span{"scan", c.keyspace, 1}
 		pages.call.anyReplica, pages.usesDeadline = r.anyReplica, r.usesDeadline
 		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {
@@ -258,7 +258,7 @@ func (c *Client) DeleteRangeSteps(ctx context.Context, keys Range, steps Steps) 
 			before = deleted.Keys
 			return v1.NewKvServiceClient(conn).DeleteRange(ctx, request)
 		}
-		parts.call.span, parts.call.persists = Span{"delete_range", c.keyspace, 1}, len(steps.Resume) > 0
+		parts.call.span = Span{"delete_range", c.keyspace, 1}
 		defer parts.close()
 		for !deleted.IsDone {
 			c.cluster.cache.forgetRange(c.keyspace, keys)

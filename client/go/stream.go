@@ -140,7 +140,6 @@ func (r *resumable[T]) reopen(ctx, limited, attempt context.Context, n *node) (p
 	}
 	if err == nil {
 		r.stream, r.node, r.began, r.isFirst = stream, n, now, true
-		r.call.persists = true // To begin again, the caller would have to repeat all parts.
 	} else if streaming.Err() != nil {
 		return part, &Error{Kind: TimedOut, Outcome: Unknown, Message: "no answer from " + n.address + " in time"}
 	}

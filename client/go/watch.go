@@ -67,9 +67,7 @@ func (c *Client) watch(ctx context.Context, keys Range, options WatchOptions, yi
 	parts := c.newFeed(keys, request)
 	defer parts.close()
 	if options.WithSnapshot {
-		existing := func(r *reading) {
-			r.keysOnly, r.wire.AtVersion, r.persists = options.KeysOnly, uint64(options.After), true
-		}
+		existing := func(r *reading) { r.keysOnly, r.wire.AtVersion = options.KeysOnly, uint64(options.After) }
 		for page, err := range c.Pages(ctx, keys, existing) {
 			if err != nil {
 				return err
@@ -117,7 +115,7 @@ type feed struct {
 func (c *Client) newFeed(keys Range, request *v1.WatchRequest) *feed {
 	f := &feed{request: request}
 	f.parts = resumable[*v1.WatchResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
-	f.parts.patience, f.parts.began, f.parts.call.persists = watchPatience, c.cluster.routes.Load(), true
+	f.parts.patience, f.parts.began = watchPatience, c.cluster.routes.Load()
 	f.parts.isReplaced = func(began, now *routes) bool { return began.losses != now.losses }
 	f.parts.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.WatchResponse], error) {
 		// Beyond the limit the old arcs remain: changes come again, and none is missing.

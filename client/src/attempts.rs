@@ -61,8 +61,6 @@ pub(crate) struct Attempts<'a> {
     pub(crate) count: u32,
     /// An attempt may have been applied. Cleared only when its stored result is a rejection.
     pub(crate) unresolved: bool,
-    /// An empty budget slows the call down, but does not end it.
-    pub(crate) persists: bool,
     pub(crate) backoffs: u32,
     /// Immediate retries since the last backoff.
     fast_retries: u32,
@@ -102,7 +100,6 @@ impl<'a> Attempts<'a> {
             deadline,
             count: 0,
             unresolved: false,
-            persists: false,
             backoffs: 0,
             fast_retries: 0,
             refusals: Refusals::default(),
@@ -170,12 +167,14 @@ impl<'a> Attempts<'a> {
             Target::AnyNode => (FAST_RETRIES_MAX, delay),
             Target::InTurn => (0, None),
         };
+        // An empty budget ends only the calls of a shard. It slows all others down.
+        let persists = self.target != Target::Shard;
         let step = decide(&AttemptInfo {
             failure: failed.failure,
             backoffs: self.backoffs,
             fast_retries,
             unresolved: self.unresolved,
-            persists: self.persists,
+            persists,
             has_token: budget.has_token(now) || self.is_failover(address, failed),
             retry_after,
             remaining: self.deadline.saturating_duration_since(now),

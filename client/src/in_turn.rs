@@ -31,8 +31,7 @@ impl<'a> InTurn<'a> {
         effect: Effect,
         deadline: Instant,
     ) -> InTurn<'a> {
-        let mut attempts = Attempts::new(watcher, Target::InTurn, effect, deadline);
-        attempts.persists = true;
+        let attempts = Attempts::new(watcher, Target::InTurn, effect, deadline);
         InTurn { attempts, addresses, pauses: [].iter(), generation: 0 }
     }
 

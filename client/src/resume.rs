@@ -119,8 +119,6 @@ impl<R: Resumable> ResumingCall<R> {
         let trace = driver.settings.trace.as_ref();
         let span = trace.map(|it| it.begin(&R::NAMES.0.replace('-', "_"), &range.keyspace, 1));
         let mut nodes = AnyNode::new(&driver.watcher, &range, R::EFFECT, self.timeout);
-        // A call that has begun would have to repeat all its parts.
-        nodes.attempts.persists = self.era.is_some() || !range.resume_token.is_empty();
         let result = self.retry(&mut nodes, self.last_node(&range), span.as_deref()).await;
         self.outcome_unknown |= nodes.attempts.unresolved;
         if let (Some(span), Err(error)) = (&span, &result) {

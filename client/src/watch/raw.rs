@@ -238,7 +238,7 @@ impl WatchState {
     /// Opens a stream in place of one that has `ended`, and returns its first response.
     async fn open(&mut self, ended: Option<(String, Fault)>) -> Result<v1::WatchResponse, Error> {
         let mut nodes = AnyNode::new(&self.watcher, &self.range, Effect::Read, self.timeout);
-        (nodes.attempts.persists, nodes.attempts.backoffs) = (true, self.backoffs);
+        nodes.attempts.backoffs = self.backoffs;
         if let Some((address, fault)) = ended {
             let mut failed = AttemptError::from(fault);
             // Only a new stream shows whether the node refuses the current credentials.

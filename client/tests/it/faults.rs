@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::scan::Scan;
 use coracle_client::testing::{Act, FakeCluster, Refusal, address};
 use coracle_client::{Consistency, ErrorKind, NodeId, Outcome};
 use futures_util::TryStreamExt;
@@ -289,25 +288,22 @@ async fn an_empty_budget_does_not_end_an_open_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scans_pay_from_the_budget_and_one_that_has_begun_outlasts_it() {
+async fn scans_pay_from_the_budget_and_outlast_it() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
-    for key in ["a", "b", "c"] {
-        kv.put(key, "1").await.expect("a put");
-    }
-    let first_page = async |scan: Scan| scan.pages().try_next().await;
-    let first = first_page(kv.scan(..)).await.expect("a scan").expect("a page");
+    kv.put("a", "1").await.expect("a put");
     cluster.take_requests();
     cluster.refuse(u64::MAX, Refusal::new("OVERLOADED"));
-    let rest = kv.scan(..).resume(first.resume_token).stream();
-    let rest = tokio::spawn(rest.try_collect::<Vec<_>>());
-    for result in join_all((0..400).map(|_| first_page(kv.scan(..)))).await {
-        assert_eq!(result.expect_err("overloaded").kind(), ErrorKind::Overloaded);
-    }
+    let scan = || kv.scan(..).timeout(10_000 * MS).stream().try_collect::<Vec<_>>();
+    let scans: Vec<_> = (0..400).map(|_| tokio::spawn(scan())).collect();
+    sleep(1_000 * MS).await;
+    // With the usual backoff alone, each would have asked about eight times.
     let asked = cluster.requests_seen();
-    assert!((900..1_000).contains(&asked), "{asked} requests");
+    assert!((900..2_000).contains(&asked), "{asked} requests");
     cluster.refuse(0, Refusal::new("OVERLOADED"));
-    assert_eq!(rest.await.expect("no panic").expect("the last page").len(), 1);
+    for result in join_all(scans).await {
+        assert_eq!(result.expect("no panic").expect("a scan").len(), 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]
