@@ -33,6 +33,9 @@ const (
 	// The retry budget outlasts one stalled node. It then allows one retry for five calls, and ten
 	// a second for a client with little traffic.
 	tokensMax, tokensPerCall, tokensPerSecond = 500, 0.2, 10
+	// tokensReserved are kept for the calls that an empty budget ends. The others retry for as long as
+	// a node refuses them, so a few watches would keep it empty.
+	tokensReserved = tokensMax / 2
 	// shardsMax is the most shards of a cluster. Beyond it, idle client ids are dropped.
 	shardsMax = 4096
 	// roundTripMax limits how far a map lengthens the timeouts, as in the Rust client.
@@ -162,7 +165,7 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			e.cause = expiry
 			break
 		}
-		pause, isPaid := c.pay(ctx, count.attempts, stays || e.addsLoad(verdict))
+		pause, isPaid := c.pay(ctx, call, count.attempts, stays || e.addsLoad(verdict))
 		// An empty budget only slows down other calls, and a write in doubt, which must learn its outcome.
 		if !isPaid && call.isPipelined && call.outcome == "" {
 			break
@@ -174,8 +177,12 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 
 // pay takes a token for a retry that is charged, and returns the pause after this many failures, with
 // full jitter. A call that goes on although it has not paid gets the longest.
-func (c *cluster) pay(ctx context.Context, failures int, isCharged bool) (pause time.Duration, isPaid bool) {
-	if isCharged && ctx.Err() == nil && !c.budget.spend(time.Now()) {
+func (c *cluster) pay(ctx context.Context, call *call, failures int, isCharged bool) (pause time.Duration, isPaid bool) {
+	reserve := 0.0
+	if !call.isPipelined {
+		reserve = tokensReserved
+	}
+	if isCharged && ctx.Err() == nil && !c.budget.spend(time.Now(), reserve) {
 		return rand.N(unpaidPauseMax), false
 	}
 	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax)), true
@@ -289,12 +296,12 @@ type budget struct {
 	refilled time.Time
 }
 
-// spend takes a token, and returns false if there is none.
-func (b *budget) spend(now time.Time) bool {
+// spend takes a token, and returns false if there is none beyond the reserve.
+func (b *budget) spend(now time.Time, reserve float64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	earned := max(now.Sub(b.refilled), 0).Seconds()*tokensPerSecond + float64(b.calls.Swap(0))*tokensPerCall
-	if b.spent, b.refilled = max(b.spent-earned, 0), now; b.spent+1 > tokensMax {
+	if b.spent, b.refilled = max(b.spent-earned, 0), now; b.spent+1 > tokensMax-reserve {
 		return false
 	}
 	b.spent++

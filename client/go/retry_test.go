@@ -297,6 +297,31 @@ func TestTheBudgetEndsNoScanAndNoWatch(t *testing.T) {
 	watch(watcher, 6)
 }
 
+func TestRefusedWatchesLeaveTokensForOtherCalls(t *testing.T) {
+	t.Parallel()
+	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)
+	node := startScripted(t, distant("default"), overloaded, overloaded, overloaded)
+	var refusals atomic.Uint64
+	node.set(func() {
+		node.watch = func(v1.FeedService_WatchServer) error {
+			refusals.Add(1)
+			return status.Error(codes.ResourceExhausted, "overloaded")
+		}
+	})
+	kv := node.connect(t, patient)
+	watching, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go together(200, func(int) {
+		for range kv.Watch(watching, coracle.All(), coracle.WatchOptions{}) {
+		}
+	})
+	eventually(t, "more refusals than tokens", func() bool { return refusals.Load() > 800 })
+	if spent := kv.Spent(); spent == 0 || spent > 250 {
+		t.Errorf("the watches have taken %v tokens", spent)
+	}
+	must(kv.Put(ctx, "k", nil))
+}
+
 func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {
 	limited := fault(codes.ResourceExhausted, "RATE_LIMITED", coracle.NotApplied)
 	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)

@@ -94,7 +94,7 @@ func (r *resumable[T]) pauseAfterBreak(ctx context.Context, e *Error, last findi
 	r.abandon()
 	r.breaks++
 	e.isBreak = false // It may have happened long ago, while the reader was idle.
-	pause, _ := r.cluster.pay(ctx, r.breaks, e.addsLoad(r.cluster.reportFailure(ctx, r.node, e, last)))
+	pause, _ := r.cluster.pay(ctx, &r.call, r.breaks, e.addsLoad(r.cluster.reportFailure(ctx, r.node, e, last)))
 	sleep(ctx, max(pause, e.RetryAfter))
 }
 

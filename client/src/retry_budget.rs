@@ -10,6 +10,10 @@ use tokio::time::{Duration, Instant};
 /// calls that can safely stop return their last error.
 const CAPACITY: f64 = 500.0;
 
+/// Tokens kept for the calls that an empty bucket ends. The others retry for as long as a node
+/// refuses them, so a few watches would keep it empty.
+const RESERVE: f64 = CAPACITY / 2.0;
+
 /// Tokens that each first attempt earns: one charged retry per five calls in the long run.
 const TOKENS_PER_CALL: f64 = 0.2;
 
@@ -46,9 +50,18 @@ impl RetryBudget {
 
     /// Returns whether a token is available.
     pub(crate) fn has_token(&self, now: Instant) -> bool {
+        self.tokens(now) >= 1.0
+    }
+
+    /// Returns whether a token is available beyond the [`RESERVE`].
+    pub(crate) fn has_spare_token(&self, now: Instant) -> bool {
+        self.tokens(now) >= RESERVE + 1.0
+    }
+
+    fn tokens(&self, now: Instant) -> f64 {
         let mut state = self.state.lock();
         state.refill(now, self.calls.swap(0, Ordering::Relaxed));
-        state.tokens >= 1.0
+        state.tokens
     }
 
     /// Takes one token, without going below zero. Writes with an unknown outcome retry even if the

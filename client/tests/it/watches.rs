@@ -222,7 +222,7 @@ async fn an_outage_ends_an_open_watch_only_if_it_has_a_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_pay_from_the_budget_and_outlast_it() {
+async fn refused_watches_go_on_and_leave_tokens_for_other_calls() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let opened = join_all((0..200).map(|_| open(kv.watch(..).timeout(10 * SECOND)))).await;
@@ -230,8 +230,8 @@ async fn watches_pay_from_the_budget_and_outlast_it() {
     cluster.refuse_watches(Some(Refusal::new("OVERLOADED")));
     cluster.cut(N1);
     join_all(watches.iter_mut().map(|events| read_for(events, SECOND))).await;
-    cluster.refuse(1, Refusal::new("OVERLOADED"));
-    assert_eq!(kv.put("a", "0").await.expect_err("no token is left").attempts(), 1);
+    cluster.refuse(3, Refusal::new("OVERLOADED"));
+    assert_eq!(kv.get("a").await.expect("tokens are left"), None);
     cluster.refuse_watches(None);
     let written = write(&kv, "a", 1).await;
     for changes in join_all(watches.iter_mut().map(|events| catch_up(&kv, events))).await {
