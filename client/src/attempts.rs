@@ -170,18 +170,19 @@ impl<'a> Attempts<'a> {
         // An empty budget ends only the calls of a shard. It slows all others down.
         let persists = self.target != Target::Shard;
         let has_token = if persists { budget.has_spare_token(now) } else { budget.has_token(now) };
+        let is_free = self.is_failover(address, failed);
         let step = decide(&AttemptInfo {
             failure: failed.failure,
             backoffs: self.backoffs,
             fast_retries,
             unresolved: self.unresolved,
             persists,
-            has_token: has_token || self.is_failover(address, failed),
+            has_token: has_token || is_free,
             retry_after,
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.watcher.random(),
         });
-        if step.costs_token && (has_token || !persists) {
+        if step.costs_token && !is_free && (has_token || !persists) {
             budget.spend(now);
         }
         (self.fast_retries, self.backoffs) = match step.wait.is_zero() {

@@ -249,6 +249,8 @@ async fn more_writes_than_the_budget_leave_a_frozen_leader_at_once() {
     let puts = (0..800).map(|at| tokio::spawn(kv.put(format!("k{at}"), "1").into_future()));
     assert!(try_join_all(puts).await.expect("no panic").iter().all(Result::is_ok));
     assert!(started.elapsed() < 1_500 * MS, "{:?}", started.elapsed());
+    cluster.script(N2, vec![refuse("OVERLOADED"); 7]);
+    kv.put("warm", "2").await.expect("the failover has cost no tokens");
 }
 
 #[tokio::test(start_paused = true)]
