@@ -37,6 +37,7 @@ pub use cluster::{
     Apply, BalancerArgs, Node, Operation, OperationArg, Rebalance, Replica, Shard, SplitBy, Switch,
     parse_operation,
 };
+pub use coracle_backup::location::At;
 pub use data::{
     Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
     Touch, parse_increment,
@@ -52,7 +53,6 @@ pub use scale::{Scale, ScaleOptions};
 pub use server::{Config, Init, Server, Settings};
 pub use source::{BackupChanges, LocationArgs, SourceArgs};
 pub use standby::{AbortArgs, FollowArgs, PromoteArgs, Standby};
-pub use time::At;
 pub use top::{NodeLog, Top, TopView};
 pub use upgrade::Upgrade;
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};

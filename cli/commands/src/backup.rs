@@ -1,13 +1,9 @@
 //! Implements `coracle backup`. `create` and `status` talk to the cluster, whose nodes write the
 //! bucket. The other commands read the bucket through `source`, and need no cluster.
 
-mod markers;
 pub mod source;
-pub(crate) mod erasures;
 pub(crate) mod alive;
 pub(crate) mod moment;
-pub(crate) mod scratch;
-pub(crate) mod last_changes;
 pub(crate) mod merge;
 mod create;
 mod status;

@@ -21,11 +21,17 @@ pub mod verify;
 pub mod delta;
 pub mod successor;
 pub mod prune;
+pub mod markers;
+pub mod location;
+pub mod erasures;
+pub mod moment;
+pub mod scratch;
+pub mod last_changes;
+pub mod merge;
 
 pub use bucket::{Bucket, Buckets, Listing};
 pub use error::Error;
 pub use keys::{Key, Keys};
 pub use memory::MemoryBuckets;
 pub use real::RealBuckets;
-pub use sectors::SectorCipher;
 pub use url::BucketUrl;

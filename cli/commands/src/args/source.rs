@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use coracle_backup::location::{At, Wanted};
 
-use super::time::{At, parse_after, parse_at};
+use super::time::{parse_after, parse_at};
 use super::values::Encoding;
 
 /// A backup in a bucket, and the keys that decrypt it.
@@ -39,9 +40,14 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
+    /// Returns the state that they select.
+    pub fn wanted(&self) -> Wanted {
+        Wanted { base: self.base, at: self.at }
+    }
+
     /// Returns whether they select a base without its deltas.
     pub fn is_base_alone(&self) -> bool {
-        self.base.is_some() && self.at.is_none()
+        self.wanted().is_base_alone()
     }
 }
 

@@ -2,47 +2,14 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use coracle_backup::location::At;
 use coracle_proto::units::{DAY_MS, parse_duration, split_number};
 use coracle_proto::utc::day_start_ms;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Bits of a version below the millisecond.
-const COUNTER_BITS: u32 = 16;
-
 /// Digits of a version from 1975 on. A shorter number is more likely a date or a Unix time.
 const VERSION_DIGITS_MIN: usize = 17;
-
-/// A point in a backup's history.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum At {
-    /// The newest one that the backup holds.
-    Latest,
-    /// A version.
-    Version(u64),
-    /// The end of this millisecond since 1970.
-    Time(u64),
-    /// A time that was given by its distance from now.
-    Ago {
-        /// The distance.
-        span_ms: u64,
-        /// The time, in milliseconds since 1970.
-        ms: u64,
-    },
-}
-
-impl At {
-    /// Returns the highest version that it includes; `None` for [`At::Latest`].
-    pub fn version(self) -> Option<u64> {
-        match self {
-            At::Latest => None,
-            At::Version(version) => Some(version),
-            At::Time(ms) | At::Ago { ms, .. } => {
-                Some(ms.saturating_add(1).saturating_mul(1 << COUNTER_BITS) - 1)
-            }
-        }
-    }
-}
 
 /// Parses `latest`, a version, a distance such as `10m ago`, or a time.
 pub(super) fn parse_at(text: &str) -> Result<At, String> {

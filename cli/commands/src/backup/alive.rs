@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::delta::{DeltaName, Series};
+use coracle_backup::erasures::version_ms;
 use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, Error, Keys, layout};
 use futures_util::future::try_join_all;
@@ -18,8 +19,6 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::quote::printable;
 use crate::world::now_ms;
-
-use super::erasures::version_ms;
 
 /// Time for the bucket's answers. Beyond it, the command goes on without knowing.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);

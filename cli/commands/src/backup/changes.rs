@@ -7,6 +7,9 @@ use bytes::Bytes;
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Batch, Chain, Change, Series};
+use coracle_backup::erasures::{Erased, Erasures, version_ms};
+use coracle_backup::location::Location;
+use coracle_backup::moment::Moment;
 use coracle_proto::utc::rfc3339;
 use serde::Serialize;
 
@@ -17,9 +20,8 @@ use crate::failure::{Exit, Failure};
 use crate::output::{DAY_MS, Output, count_of, timestamp};
 use crate::quote::printable;
 
-use super::erasures::{Erased, Erasures, version_ms};
-use super::moment::{Moment, at_words};
-use super::source::{Location, failure};
+use super::moment::at_words;
+use super::source::{self, failure};
 
 /// The versions of a millisecond.
 const VERSIONS_PER_MS: u64 = 1 << 16;
@@ -91,10 +93,10 @@ pub(super) async fn run(args: &BackupChanges, output: &Output) -> Result<(), Fai
         Some(key) => decode(&addressing, "--key", key)?,
         None => decode(&addressing, "--prefix", args.prefix.as_deref().unwrap_or_default())?,
     };
-    let backup = Location::open(&args.location).await?;
+    let backup = source::locate(&args.location).await?;
     let (at, ignore_lost_keys) = (args.before, args.ignore_lost_keys);
     let source = SourceArgs { location: args.location.clone(), at, base: None, ignore_lost_keys };
-    let name = backup.choose(&source, output)?;
+    let name = source::choose(&backup, &source, output)?;
     let failed = |error: Error| failure("list the changes", &error);
     let base = Moment::of(&backup, &name, backup.base(&name).await.map_err(failed)?);
     let stretches = stretches(&backup, &name.cluster_id).await.map_err(failed)?;
@@ -106,7 +108,7 @@ pub(super) async fn run(args: &BackupChanges, output: &Output) -> Result<(), Fai
             ));
     };
     let mut erasures = base.erasures(&backup).await.map_err(failed)?;
-    erasures.check_keys(&source)?;
+    source::check_keys(&erasures, &source)?;
     erasures.warnings().iter().for_each(|warning| output.note(&printable(warning)));
     // Each erasure then covers only the changes before it.
     erasures.taken_at_ms = u64::MAX;

@@ -7,7 +7,11 @@ use std::sync::Arc;
 use coracle_backup::Error;
 use coracle_backup::base::Base;
 use coracle_backup::data::Record;
+use coracle_backup::erasures::Erased;
+use coracle_backup::last_changes::LastChanges;
 use coracle_backup::manifest::{Manifest, Part};
+use coracle_backup::merge::Merged;
+use coracle_backup::moment::Moment;
 use coracle_proto::v1;
 use serde::Serialize;
 
@@ -20,11 +24,9 @@ use crate::import::record;
 use crate::output::{Output, bytes, count, count_of};
 use crate::quote::printable;
 
-use super::erasures::Erased;
-use super::last_changes::LastChanges;
-use super::merge::{Merged, deletion_warning, last_changes};
-use super::moment::Moment;
-use super::source::{Location, failure};
+use super::merge::{deletion_warning, last_changes};
+use super::moment;
+use super::source::{self, failure};
 
 #[derive(Default, Serialize)]
 struct Summary {
@@ -61,17 +63,17 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let sink = Sink::create(&args.file, output)?;
     let is_stdout = sink.is_stdout();
     let mut writer = Writer { sink, format, summary: Summary::default() };
-    let backup = Location::open(&args.source.location).await?;
-    let name = backup.choose(&args.source, output)?;
-    let base = backup.accept(&name, backup.base(&name).await, &args.source)?;
-    let moment = Moment::of(&backup, &name, base).select(&args.source).await;
+    let backup = source::locate(&args.source.location).await?;
+    let name = source::choose(&backup, &args.source, output)?;
+    let base = source::accept(&backup, &name, backup.base(&name).await, &args.source)?;
+    let moment = Moment::of(&backup, &name, base).select(args.source.wanted()).await;
     let moment = moment.map_err(|error| failure("read the deltas", &error))?;
-    moment.check(&args.source, output)?;
-    moment.check_not_deleted(&backup, &args.keyspace).await?;
+    moment::check(&moment, &args.source, output)?;
+    moment::check_not_deleted(&moment, &backup, &args.keyspace).await?;
     let keyspace = find_keyspace(moment.manifest(), &args.keyspace)?;
     let erasures = moment.erasures(&backup).await;
     let erasures = erasures.map_err(|error| failure("read the erasures", &error))?;
-    erasures.check_keys(&args.source)?;
+    source::check_keys(&erasures, &args.source)?;
     erasures.warnings().iter().for_each(|warning| output.note(&printable(warning)));
     let erased = erasures.of(keyspace, None);
     let selection = Selection { keyspace: keyspace.id, prefix: &prefix, erased, now_ms: now_ms() };
@@ -81,7 +83,7 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
         output.note(&deletion_warning(name, *last));
     }
     let copied = copy(&moment.base, changes, &selection, &mut writer, output).await;
-    copied.map_err(|failure| backup.past_damage(failure, name.version, &args.source))?;
+    copied.map_err(|failure| source::past_damage(&backup, failure, name.version, &args.source))?;
     let summary = Summary { version: moment.version().to_string(), ..writer.finish()? };
     if is_stdout {
         output.note(&summary.text());

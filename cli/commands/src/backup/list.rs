@@ -2,6 +2,7 @@
 
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
+use coracle_backup::location::Location;
 use coracle_backup::manifest::Manifest;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
@@ -11,7 +12,7 @@ use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, count, timestamp};
 use crate::quote::printable;
 
-use super::source::{Location, failure};
+use super::source::{self, failure};
 use super::spans::{DeltasView, Timelines};
 
 /// Manifests read at a time. Hides a bucket's latency, and keeps few of them in memory.
@@ -105,7 +106,7 @@ const COLUMNS: &[Column<BaseView>] = &[
 
 /// Runs `coracle backup ls`.
 pub(super) async fn run(args: &LocationArgs, output: &Output) -> Result<(), Failure> {
-    let location = Location::open(args).await?;
+    let location = source::locate(args).await?;
     let (mut views, timelines) = (views(&location).await?, Timelines::read(&location).await?);
     for (view, name) in views.iter_mut().zip(&location.bases) {
         view.deltas = timelines.view(name, &location.bases);

@@ -1,383 +1,116 @@
-//! Finds a moment of a backup: a base, and the deltas that lead from it to a version. Refuses a
-//! moment that the backup does not hold, and names the nearest ones that it does.
+//! Words what the commands say about a moment of a backup. Refuses one that the backup does not
+//! hold, and names the nearest ones that it does.
 
-use coracle_backup::base::Base;
-use coracle_backup::catalog::BaseName;
-use coracle_backup::delta::{Chain, Change, DeltaName, Series, State};
+use coracle_backup::Error;
+use coracle_backup::erasures::version_ms;
+use coracle_backup::location::Location;
 use coracle_backup::manifest::Manifest;
-use coracle_backup::{Error, layout};
+use coracle_backup::moment::{Moment, MomentWarning, Shortfall};
 use coracle_proto::utc::rfc3339;
-use coracle_proto::v1;
-use prost::Message;
 
-use crate::args::{At, SourceArgs};
+use crate::args::SourceArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, timestamp};
 use crate::quote::printable;
 
-use super::erasures::{Erasures, version_ms};
-use super::source::{Location, failure};
-
-/// Earlier bases that are searched for a deleted keyspace: two months of daily ones. Beyond: the
-/// error does not name its last moment.
-const BASES_SEARCHED_MAX: usize = 64;
-
-/// The state of a backup at one version.
-#[derive(Clone)]
-pub(crate) struct Moment {
-    pub(crate) base: Base,
-    pub(super) series: Series,
-    /// Whether the command has a key, so that temporary files must not show the records.
-    pub(crate) is_encrypted: bool,
-    /// From the base to the moment. It has no links if the moment is the base's.
-    pub(super) chain: Chain,
-    /// The base's manifest with the version, keyspaces, erasures and policy of the moment. `None`
-    /// if the moment is the base's.
-    manifest: Option<Manifest>,
-    /// Ids of the keyspaces without a change log, which have the records of the base.
-    pub(super) unlogged: Vec<u32>,
-    /// The end of the series' newest delta; 0 if it has none, or if the base's version was asked
-    /// for.
-    pub(crate) newest: u64,
-    /// The last version that is taken by default. Only nodes that a recovery took for lost write
-    /// later ones to the series.
-    last: u64,
-    /// Whether a standby or a recovery has ended the series.
-    is_superseded: bool,
-    /// The versions of the later usable bases, ascending. A gap ends at the next.
-    later_bases: Vec<u64>,
-}
+use super::source::failure;
 
 /// Formats a version as an argument, with its time.
 pub(crate) fn at_words(version: u64) -> String {
     format!("--at {version} ({})", rfc3339(version_ms(version)))
 }
 
-impl Moment {
-    /// Returns the moment of a base itself.
-    pub(crate) fn of(backup: &Location, name: &BaseName, base: Base) -> Moment {
-        let later = backup.usable().map(|it| it.version).filter(|it| *it > name.version);
-        let last = backup.markers.last_version(&name.series);
-        Moment {
-            base,
-            series: Series::new(backup.bucket.clone(), &name.series, backup.keys.clone()),
-            is_encrypted: !backup.keys.is_empty(),
-            chain: Chain { after: name.version, end: name.version, ..Chain::default() },
-            manifest: None,
-            unlogged: Vec::new(),
-            newest: 0,
-            last: if name.version > last { u64::MAX } else { last },
-            is_superseded: backup.markers.of(&name.series).is_some(),
-            later_bases: later.collect(),
-        }
+/// Names a moment in a sentence.
+pub(crate) fn describe(moment: &Moment) -> String {
+    let Manifest { version, taken_at_ms, .. } = moment.base.manifest();
+    let base = format!("base {version} of {}", timestamp(*taken_at_ms));
+    match moment.is_base() {
+        true => base,
+        false => format!("{base} and its deltas up to {}", at_words(moment.version())),
     }
+}
 
-    /// Follows a base's deltas as far as they lead towards what `args` ask for. The caller then
-    /// calls [`Moment::check`].
-    pub(crate) async fn select(&self, args: &SourceArgs) -> Result<Moment, Error> {
-        if args.is_base_alone() {
-            let newest = self.series.newest().await?.map_or(0, |name| name.to);
-            return Ok(Moment { newest, ..self.clone() });
-        }
-        match args.at.and_then(At::version) {
-            Some(version) if args.base.is_some() => self.towards(version).await,
-            version => self.towards(version.unwrap_or(u64::MAX).min(self.last)).await,
-        }
-    }
-
-    /// Follows a base's deltas as far as they lead towards a version.
-    pub(crate) async fn towards(&self, version: u64) -> Result<Moment, Error> {
-        let mut moment = self.clone();
-        if version <= self.version() {
-            return Ok(moment);
-        }
-        let Some(newest) = self.series.newest().await? else { return Ok(moment) };
-        moment.newest = newest.to;
-        moment.chain = self.series.chain(self.version(), version).await?;
-        while let Some(last) = moment.chain.links.last().copied() {
-            match state_of(&self.series, last).await {
-                Ok(state) => {
-                    moment.adopt(state);
-                    break;
-                }
-                // The refusal then names the last moment before the damage.
-                Err(error @ (Error::Missing { .. } | Error::Damaged { .. })) => {
-                    let chain = &mut moment.chain;
-                    chain.links.pop();
-                    chain.end = chain.links.last().map_or(chain.after, |name| name.to);
-                    chain.hole = Some(error);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(moment)
-    }
-
-    /// Takes over the state of the chain's last delta.
-    fn adopt(&mut self, state: State) {
-        let base = self.base.manifest();
-        let (mut keyspaces, mut without) = (Vec::new(), state.without.clone());
-        for keyspace in state.keyspaces.iter().filter(|it| !state.without.contains(&it.name)) {
-            let was_left_out = base.without.contains(&keyspace.name);
-            let is_in_base = !was_left_out && base.keyspaces.iter().any(|it| it.id == keyspace.id);
-            let since = state.since(keyspace.id);
-            // Neither source has its keys, as after a restore into it that no base has followed.
-            let lacks_keys = |since: u64| since > base.version || (since != 0 && was_left_out);
-            if !is_in_base && since.is_none_or(lacks_keys) {
-                without.push(keyspace.name.clone());
-                continue;
-            }
-            if since.is_none() {
-                self.unlogged.push(keyspace.id);
-            }
-            keyspaces.push(keyspace.clone());
-        }
-        let omitted = base.omitted.iter().filter(|it| without.contains(&it.name));
-        let omitted = omitted.cloned().collect();
-        // Restoring the policy reports one that cannot be decoded.
-        let grants = v1::Policy::decode(&state.policy[..]).unwrap_or_default().grants;
-        self.manifest = Some(Manifest {
-            version: self.chain.end,
-            taken_at_ms: version_ms(self.chain.end),
-            keyspaces,
-            without,
-            omitted,
-            grants,
-            policy: state.policy,
-            erasures: state.erasures,
-            ..base.clone()
-        });
-    }
-
-    /// Describes the moment. Its arcs are those of the base.
-    pub(crate) fn manifest(&self) -> &Manifest {
-        self.manifest.as_ref().unwrap_or_else(|| self.base.manifest())
-    }
-
-    pub(crate) fn version(&self) -> u64 {
-        self.manifest().version
-    }
-
-    /// Returns whether it needs no delta.
-    pub(crate) fn is_base(&self) -> bool {
-        self.manifest.is_none()
-    }
-
-    /// Names it in a sentence.
-    pub(crate) fn describe(&self) -> String {
-        let Manifest { version, taken_at_ms, .. } = self.base.manifest();
-        let base = format!("base {version} of {}", timestamp(*taken_at_ms));
-        match self.is_base() {
-            true => base,
-            false => format!("{base} and its deltas up to {}", at_words(self.version())),
-        }
-    }
-
-    /// Refuses a moment that falls short of what `args` ask for, and prints its
-    /// [warnings](Moment::warnings).
-    pub(crate) fn check(&self, args: &SourceArgs, output: &Output) -> Result<(), Failure> {
-        self.check_reached(args)?;
-        for warning in self.warnings(args) {
-            output.note(&printable(&format!("warning: {warning}")));
-        }
-        Ok(())
-    }
-
-    /// In a series without deltas, a time means the last base before it.
-    fn check_reached(&self, args: &SourceArgs) -> Result<(), Failure> {
-        let (end, wanted) = (self.version(), args.at.and_then(At::version));
-        if self.newest == 0 || wanted == Some(end) {
-            return Ok(());
-        }
-        // Times are shown in whole seconds, and each that is shown must be accepted.
-        let second = |version: u64| version_ms(version) / 1_000;
-        let is_shown = matches!(args.at, Some(At::Time(ms)) if ms / 1_000 == second(end));
-        match (&self.chain.hole, wanted) {
-            (None | Some(Error::Invalid(_)), None) => Ok(()),
-            (None | Some(Error::Invalid(_)), Some(_)) if is_shown => Ok(()),
-            (Some(error), _) => Err(self.refusal(error, end)),
-            (None, Some(wanted)) => {
-                let (time, last) = (rfc3339(version_ms(wanted)), rfc3339(version_ms(end)));
-                let what = format!("the backup does not hold {time}: its deltas end at {last}");
-                let next = match self.later_bases.is_empty() && !self.is_superseded {
-                    true => format!("wait for the next delta, or use --at latest: {end} for now"),
-                    false => self.nearest(end),
-                };
-                Err(Failure::new(Exit::Precondition, what).next(next))
-            }
-        }
-    }
-
-    /// Names each newer state that the backup holds and `args` could mean, with the flags for it.
-    pub(crate) fn warnings(&self, args: &SourceArgs) -> Vec<String> {
-        let (end, wanted) = (self.version(), args.at.and_then(At::version));
-        let time = |version: u64| timestamp(version_ms(version));
-        let mut warnings = Vec::new();
-        if args.is_base_alone() && self.newest > end {
-            let newest = time(self.newest.min(self.last));
-            warnings.push(format!(
-                "--base alone leaves out the deltas, which reach {newest}; add --at latest for them"
-            ));
-        }
-        if let (Some(Error::Invalid(gap)), None) = (&self.chain.hole, wanted) {
-            warnings.push(format!("{gap}, so this is the state of {}", time(end)));
-        }
-        let is_meant = |base: &&u64| (end + 1..=wanted.unwrap_or(u64::MAX)).contains(*base);
-        if let Some(base) = self.later_bases.iter().rfind(is_meant) {
-            warnings.push(format!(
-                "this is the state of {}, but the backup has a base of {}; leave out --base for it",
-                time(end),
-                time(*base)
-            ));
-        }
-        if wanted.is_none() && !args.is_base_alone() && self.newest > self.last {
-            warnings.push(format!(
-                "lost nodes ran again after the recovery, and what they wrote then is left out; \
-                 their last state is --base {} {}",
-                self.chain.after,
-                at_words(self.newest)
-            ));
-        }
-        warnings
-    }
-
-    /// Builds the error for deltas that can be read only up to `reached`.
-    pub(super) fn refusal(&self, error: &Error, reached: u64) -> Failure {
-        let nearest = self.nearest(reached);
-        match error {
-            Error::Invalid(why) => {
-                let what = printable(&format!("cannot restore that moment: {why}"));
-                Failure::new(Exit::Precondition, what).next(nearest)
-            }
-            Error::Missing { .. } | Error::Damaged { .. } => failure("read the deltas", error)
-                .next(format!(
-                    "put back a good copy of the object, unless --keep has pruned it; otherwise \
-                     {nearest}"
-                )),
-            _ => failure("read the deltas", error),
-        }
-    }
-
-    fn nearest(&self, before: u64) -> String {
-        let next_base = self.later_bases.iter().copied().find(|base| *base > before);
-        let before = at_words(before);
-        match next_base.map(at_words) {
-            Some(after) => format!("the nearest moments that it holds are {before} and {after}"),
-            None => format!("the nearest moment that it holds is {before}"),
-        }
-    }
-
-    /// Refuses a keyspace that was deleted before the moment, and names its last one.
-    pub(crate) async fn check_not_deleted(
-        &self,
-        backup: &Location,
-        name: &str,
-    ) -> Result<(), Failure> {
-        let manifest = self.manifest();
-        if has(&manifest.keyspaces, name) || manifest.without.iter().any(|it| it == name) {
-            return Ok(());
-        }
-        let last = match self.last_with(name).await {
-            Some(last) => Some(last),
-            None => last_before(backup, self.chain.after, name).await,
-        };
-        let Some(last) = last else { return Ok(()) };
-        let what = printable(&format!("keyspace {name} was deleted before that moment or with it"));
-        let next = format!("its last moment in the backup is {}", at_words(last));
-        Err(Failure::new(Exit::Precondition, what).next(next))
-    }
-
-    /// Finds the last version from the base to the moment that has a keyspace.
-    async fn last_with(&self, name: &str) -> Option<u64> {
-        let links = &self.chain.links;
-        let holds = async |index: usize| {
-            let state = state_of(&self.series, links[index]).await;
-            state.is_ok_and(|state| has(&state.keyspaces, name))
-        };
-        // Steps back twice as far each time, and then bisects.
-        let (mut lacking, mut step, mut holding) = (links.len(), 1, None);
-        while lacking > holding.map_or(0, |index: usize| index + 1) {
-            let index = match holding {
-                None => lacking.saturating_sub(step),
-                Some(index) => (index + lacking) / 2,
+/// Refuses a moment that falls short of what `args` ask for, and prints its [`warnings`].
+pub(crate) fn check(moment: &Moment, args: &SourceArgs, output: &Output) -> Result<(), Failure> {
+    let end = moment.version();
+    match moment.shortfall(args.wanted()) {
+        None => {}
+        Some(Shortfall::Hole(error)) => return Err(refusal(moment, error, end)),
+        Some(Shortfall::Ended { wanted, may_grow }) => {
+            let (time, last) = (rfc3339(version_ms(wanted)), rfc3339(version_ms(end)));
+            let what = format!("the backup does not hold {time}: its deltas end at {last}");
+            let next = match may_grow {
+                true => format!("wait for the next delta, or use --at latest: {end} for now"),
+                false => nearest(moment, end),
             };
-            match holds(index).await {
-                true => holding = Some(index),
-                false => (lacking, step) = (index, step * 2),
-            }
+            return Err(Failure::new(Exit::Precondition, what).next(next));
         }
-        let in_base = has(&self.base.manifest().keyspaces, name).then_some(self.chain.after);
-        holding.map(|index| links[index].to.min(self.chain.end)).or(in_base)
     }
-
-    /// Counts the deletions of selected keys after the version `after` and up to the moment, and
-    /// returns the version of the first. It passes over deltas that are missing or unreadable.
-    pub(crate) async fn deletions_since(
-        &self,
-        backup: &Location,
-        after: u64,
-        is_selected: impl Fn(&Change) -> bool,
-    ) -> Option<(u64, u64)> {
-        let chain = backup.chain_to(&self.series, after, self.version()).await.ok()?;
-        let (mut batches, mut count, mut first) = (self.series.changes(&chain, None), 0, u64::MAX);
-        while let Ok(Some(batch)) = batches.next().await {
-            for change in batch.changes.iter().filter(|it| it.value.is_none() && is_selected(it)) {
-                (count, first) = (count + 1, first.min(change.version));
-            }
-        }
-        (count > 0).then_some((count, first))
+    for warning in warnings(moment, args) {
+        output.note(&printable(&format!("warning: {warning}")));
     }
+    Ok(())
+}
 
-    /// Reads the erasures that concern the moment: its own, and those of other bases and deltas.
-    pub(crate) async fn erasures(&self, backup: &Location) -> Result<Erasures, Error> {
-        let (base, manifest) = (self.base.manifest(), self.manifest());
-        // What was written between an erasure and the moment stays.
-        let mut erasures = Erasures::new(&base.cluster_id, manifest.taken_at_ms);
-        erasures.add_manifest(base);
-        erasures.add_manifest(manifest);
-        let own = self.series.folder();
-        let standby = backup.markers.standby_of(own);
-        erasures.standby = standby.map(str::to_owned);
-        for series in Series::all(&backup.bucket, &backup.keys).await? {
-            let (folder, cluster_id) = (series.folder(), layout::parse_series(series.folder()));
-            let is_same_cluster = cluster_id == layout::parse_series(own);
-            // Replaced nodes may have gone on beside their successors, and a recovery may have lost
-            // an erasure. So versions do not tell which of these series knows more.
-            let (above_base, above) = match is_same_cluster || cluster_id == standby {
-                true if folder != own => (0, 0),
-                _ => (base.version, manifest.version),
-            };
-            let read = erasures.add_series(backup, &series, above_base, above).await?;
-            if !is_same_cluster || folder >= own {
-                erasures.newer_policies.extend(read.policies);
-                erasures.unread.extend(read.unread);
-            } else if backup.markers.of(folder).is_some() {
-                erasures.unread_earlier.extend(read.unread);
-            }
+/// Names each newer state that the backup holds and `args` could mean, with the flags for it.
+pub(crate) fn warnings(moment: &Moment, args: &SourceArgs) -> Vec<String> {
+    let time = |version: u64| timestamp(version_ms(version));
+    let end = time(moment.version());
+    let line = |warning: MomentWarning<'_>| match warning {
+        MomentWarning::DeltasLeftOut(newest) => format!(
+            "--base alone leaves out the deltas, which reach {}; add --at latest for them",
+            time(newest)
+        ),
+        MomentWarning::Gap(gap) => format!("{gap}, so this is the state of {end}"),
+        MomentWarning::LaterBase(base) => format!(
+            "this is the state of {end}, but the backup has a base of {}; leave out --base for it",
+            time(base)
+        ),
+        MomentWarning::LostNodesLeftOut(newest) => format!(
+            "lost nodes ran again after the recovery, and what they wrote then is left out; their \
+             last state is --base {} {}",
+            moment.chain.after,
+            at_words(newest)
+        ),
+    };
+    moment.warnings(args.wanted()).into_iter().map(line).collect()
+}
+
+/// Builds the error for deltas that can be read only up to `reached`.
+pub(crate) fn refusal(moment: &Moment, error: &Error, reached: u64) -> Failure {
+    let nearest = nearest(moment, reached);
+    match error {
+        Error::Invalid(why) => {
+            let what = printable(&format!("cannot restore that moment: {why}"));
+            Failure::new(Exit::Precondition, what).next(nearest)
         }
-        Ok(erasures)
+        Error::Missing { .. } | Error::Damaged { .. } => {
+            failure("read the deltas", error).next(format!(
+                "put back a good copy of the object, unless --keep has pruned it; otherwise \
+                 {nearest}"
+            ))
+        }
+        _ => failure("read the deltas", error),
     }
 }
 
-/// Finds the last moment of a keyspace that a base below the version `next` has.
-async fn last_before(backup: &Location, mut next: u64, keyspace: &str) -> Option<u64> {
-    for _ in 0..BASES_SEARCHED_MAX {
-        let name = backup.before(next)?;
-        if let Ok(base) = backup.base(name).await
-            && has(&base.manifest().keyspaces, keyspace)
-        {
-            let base = Moment::of(backup, name, base);
-            return base.towards(base.last.min(next - 1)).await.ok()?.last_with(keyspace).await;
-        }
-        next = name.version;
+fn nearest(moment: &Moment, before: u64) -> String {
+    let next_base = moment.base_after(before);
+    let before = at_words(before);
+    match next_base.map(at_words) {
+        Some(after) => format!("the nearest moments that it holds are {before} and {after}"),
+        None => format!("the nearest moment that it holds is {before}"),
     }
-    None
 }
 
-fn has(keyspaces: &[v1::Keyspace], name: &str) -> bool {
-    keyspaces.iter().any(|it| it.name == name)
-}
-
-async fn state_of(series: &Series, name: DeltaName) -> Result<State, Error> {
-    series.state(&series.open(name).await?).await
+/// Refuses a keyspace that was deleted before the moment, and names its last one.
+pub(crate) async fn check_not_deleted(
+    moment: &Moment,
+    backup: &Location,
+    name: &str,
+) -> Result<(), Failure> {
+    let Some(last) = moment.last_of_deleted(backup, name).await else { return Ok(()) };
+    let what = printable(&format!("keyspace {name} was deleted before that moment or with it"));
+    let next = format!("its last moment in the backup is {}", at_words(last));
+    Err(Failure::new(Exit::Precondition, what).next(next))
 }

@@ -2,6 +2,7 @@
 
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::Series;
+use coracle_backup::location::Location;
 use coracle_backup::prune::{self, Retention};
 use coracle_backup::{Error, Keys};
 use serde::Serialize;
@@ -13,7 +14,7 @@ use crate::output::{Output, count_of};
 use crate::prompt;
 
 use super::list::NameView;
-use super::source::{Location, failure, parse_url, words};
+use super::source::{self, failure, parse_url, words};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -27,7 +28,7 @@ struct RemovedView {
 
 /// Runs `coracle backup prune`.
 pub(super) async fn prune(args: &PruneBackup, output: &Output) -> Result<(), Failure> {
-    let location = Location::open(&args.location).await?;
+    let location = source::locate(&args.location).await?;
     let retention = Retention {
         keep_ms: u64::try_from(args.keep.as_millis()).unwrap_or(u64::MAX),
         keep_monthly: args.keep_monthly.unwrap_or(0),
@@ -41,7 +42,7 @@ pub(super) async fn prune(args: &PruneBackup, output: &Output) -> Result<(), Fai
 /// Runs `coracle backup rm`. It reads no object, so it needs no key.
 pub(super) async fn remove(args: &RemoveBackup, output: &Output) -> Result<(), Failure> {
     let url = parse_url(&args.url)?;
-    let location = Location::list(&url, Keys::default()).await?;
+    let location = source::list(&url, Keys::default()).await?;
     let is_selected = |name: &&BaseName| args.all || Some(name.version) == args.base;
     let selected: Vec<BaseName> = location.bases.iter().filter(is_selected).cloned().collect();
     if selected.is_empty() {

@@ -1,15 +1,14 @@
-//! Opens a backup in a bucket without a cluster: reads its keys, lists its bases and selects one.
-//! Also turns the errors of buckets into command errors.
+//! Opens the backup that a command's flags name: reads its keys, and selects a base. Words the
+//! warnings about that base, and turns the errors of buckets into command errors.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_backup::base::Base;
-use coracle_backup::catalog::{self, BaseName, Choice};
-use coracle_backup::delta::{Chain, Series};
-use coracle_backup::successor::Successor;
+use coracle_backup::catalog::BaseName;
+use coracle_backup::erasures::{Erasures, version_ms};
+use coracle_backup::location::{BaseWarning, Location};
 use coracle_backup::{Bucket, BucketUrl, Error, Key, Keys, layout};
 
 use crate::args::{At, LocationArgs, SourceArgs};
@@ -18,26 +17,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, timestamp};
 use crate::quote::{printable, shell_word};
 
-use super::erasures::version_ms;
-use super::markers::Markers;
-
 /// Comma-separated key files, used without `--key-file`. The nodes' setting `backup.keys` has
 /// another variable, with double underscores.
 const KEYS_VARIABLE: &str = "CORACLE_BACKUP_KEYS";
-
-/// A backup in a bucket.
-pub struct Location {
-    /// The bucket, opened at the backup's URL.
-    pub bucket: Arc<dyn Bucket>,
-    /// The keys that the user gave.
-    pub keys: Keys,
-    /// All bases, oldest first, including incomplete ones.
-    pub bases: Vec<BaseName>,
-    /// Which series are superseded.
-    pub markers: Markers,
-    /// Where the deltas of each series without a marker end, if several clusters have bases.
-    ends: BTreeMap<String, u64>,
-}
 
 /// A backup in a bucket, and its selected base.
 pub struct Source {
@@ -55,9 +37,9 @@ pub struct Source {
 
 /// Opens the base that the arguments select. Warns of each newer one that has no manifest.
 pub async fn open(args: &SourceArgs, output: &Output) -> Result<Source, Failure> {
-    let location = Location::open(&args.location).await?;
-    let name = location.choose(args, output)?;
-    let base = location.accept(&name, location.base(&name).await, args)?;
+    let location = locate(&args.location).await?;
+    let name = choose(&location, args, output)?;
+    let base = accept(&location, &name, location.base(&name).await, args)?;
     let Location { bucket, keys, bases, .. } = location;
     Ok(Source { bucket, keys, bases, name, base })
 }
@@ -99,259 +81,165 @@ pub fn words(url: &BucketUrl, key_files: &[PathBuf]) -> String {
     shell_word(&url.to_string()) + &key_files.iter().map(flag).collect::<String>()
 }
 
-impl Location {
-    /// Reads the keys and lists the bases. Fails if there is no base.
-    pub async fn open(args: &LocationArgs) -> Result<Location, Failure> {
-        Location::list(&parse_url(&args.url)?, keys(args)?).await
-    }
+/// Reads the keys and lists the bases. Fails if there is no base.
+pub async fn locate(args: &LocationArgs) -> Result<Location, Failure> {
+    list(&parse_url(&args.url)?, keys(args)?).await
+}
 
-    /// Lists the bases at a URL. Fails if there is none.
-    pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
-        let failed = |error: Error| failure("list the backup", &error);
-        let bucket = crate::world::open_bucket(url).map_err(failed)?;
-        let location = Location::read(bucket, keys).await.map_err(failed)?;
-        if location.bases.is_empty() {
-            let failure = Failure::failed(printable(&format!("there is no backup at {url}")));
-            return Err(failure.next(
-                "give the URL of --to followed by the backup's name, as coracle backup status \
-                 shows it",
-            ));
-        }
-        Ok(location)
+/// Lists the bases at a URL. Fails if there is none.
+pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
+    let failed = |error: Error| failure("list the backup", &error);
+    let bucket = crate::world::open_bucket(url).map_err(failed)?;
+    let location = Location::read(bucket, keys).await.map_err(failed)?;
+    if location.bases.is_empty() {
+        let failure = Failure::failed(printable(&format!("there is no backup at {url}")));
+        return Err(failure.next(
+            "give the URL of --to followed by the backup's name, as coracle backup status \
+             shows it",
+        ));
     }
+    Ok(location)
+}
 
-    /// Lists the bases in a bucket, and reads the markers of their series.
-    pub async fn read(bucket: Arc<dyn Bucket>, keys: Keys) -> Result<Location, Error> {
-        let bases = catalog::list(&*bucket).await?;
-        let markers = Markers::read(&*bucket, &keys, &bases).await?;
-        let mut ends = BTreeMap::new();
-        if bases.iter().any(|base| base.cluster_id != bases[0].cluster_id) {
-            let all: BTreeSet<&String> = bases.iter().map(|base| &base.series).collect();
-            for folder in all.into_iter().filter(|it| markers.of(it).is_none()) {
-                match Series::new(bucket.clone(), folder, keys.clone()).newest().await {
-                    Ok(newest) => ends.extend(newest.map(|it| (folder.clone(), it.to))),
-                    Err(error @ Error::Unavailable { .. }) => return Err(error),
-                    Err(_) => {}
-                }
+/// Selects a complete base, and prints its [`warnings`].
+pub fn choose(
+    location: &Location,
+    args: &SourceArgs,
+    output: &Output,
+) -> Result<BaseName, Failure> {
+    if let (Some(base), Some(version)) = (args.base, args.wanted().version())
+        && version < base
+    {
+        return Err(Failure::usage(format!("--at names a moment before base {base}"))
+            .next("leave out --base, or name an earlier one"));
+    }
+    let chosen = location.choose(args.wanted()).map_err(|error| {
+        let url = location.bucket.url();
+        let what = format!("select a base of {url}");
+        let failure = match error {
+            Error::Missing { object } => {
+                failure(what, &Error::Missing { object: url.object(&object) })
             }
-        }
-        Ok(Location { bucket, keys, bases, markers, ends })
-    }
-
-    /// Returns whether a base was written by nodes that had been replaced by then. Only `--base`
-    /// selects such a one.
-    pub fn is_stale(&self, base: &BaseName) -> bool {
-        self.markers.is_stale(base, &self.bases)
-    }
-
-    /// Lists the complete bases that are not stale, oldest first.
-    pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BaseName> {
-        self.bases.iter().filter(|base| base.complete && !self.is_stale(base))
-    }
-
-    /// Returns the last usable base below a version.
-    pub fn before(&self, version: u64) -> Option<&BaseName> {
-        self.usable().rfind(|base| base.version < version)
-    }
-
-    /// Returns the longest chain that reaches the version `end`, from `after` or from a later base
-    /// of the series. It has no links if there is none.
-    pub async fn chain_to(&self, series: &Series, after: u64, end: u64) -> Result<Chain, Error> {
-        let mut start = after;
-        loop {
-            let chain = series.chain(start.min(end), end).await?;
-            if chain.end >= end {
-                return Ok(chain);
-            }
-            let mut own =
-                self.bases.iter().filter(|it| it.complete && it.series == series.folder());
-            start = own.find(|it| it.version > chain.end).map_or(end, |it| it.version);
-        }
-    }
-
-    /// Selects a complete base, and prints its [warnings](Location::warnings).
-    pub fn choose(&self, args: &SourceArgs, output: &Output) -> Result<BaseName, Failure> {
-        let mut bases = self.bases.clone();
-        bases.retain(|base| args.base.is_some() || !self.is_stale(base));
-        let choice = match (args.base, args.at.and_then(At::version)) {
-            (Some(base), Some(version)) if version < base => {
-                return Err(Failure::usage(format!("--at names a moment before base {base}"))
-                    .next("leave out --base, or name an earlier one"));
-            }
-            (Some(version), _) => Choice::Version(version),
-            (None, Some(version)) => {
-                let ms = version_ms(version);
-                let is_above = bases.iter().any(|it| it.time_ms() == ms && it.version > version);
-                Choice::AtOrBefore(ms.saturating_sub(u64::from(is_above)))
-            }
-            (None, None) => Choice::Newest,
+            other => Failure::failed(printable(&format!("cannot {what}: {other}"))),
         };
-        let chosen = catalog::choose(&bases, choice).map_err(|error| {
-            let url = self.bucket.url();
-            let what = format!("select a base of {url}");
-            let failure = match error {
-                Error::Missing { object } => {
-                    failure(what, &Error::Missing { object: url.object(&object) })
-                }
-                other => Failure::failed(printable(&format!("cannot {what}: {other}"))),
-            };
-            failure.next(format!("coracle backup ls {}", words(url, &[])))
-        })?;
-        for skipped in &chosen.skipped {
-            output.note(&self.incomplete_warning(skipped));
+        failure.next(format!("coracle backup ls {}", words(url, &[])))
+    })?;
+    for skipped in &chosen.skipped {
+        output.note(&incomplete_warning(location, skipped));
+    }
+    for warning in warnings(location, &chosen.base, args) {
+        output.note(&printable(&format!("warning: {warning}")));
+    }
+    Ok(chosen.base)
+}
+
+/// Says why a selected base may not lead to the state that the user means.
+pub fn warnings(location: &Location, base: &BaseName, args: &SourceArgs) -> Vec<String> {
+    let line = |warning: BaseWarning<'_>| match warning {
+        BaseWarning::FirstOfCluster(previous) => format!(
+            "this is the first base of cluster {}; the last state of cluster {} is --base {} --at \
+             latest",
+            base.cluster_id, previous.cluster_id, previous.version
+        ),
+        BaseWarning::FirstAfterRecovery(previous) => format!(
+            "this is the first base after a recovery, and lacks any writes that it lost; the last \
+             state before it is --base {previous} --at latest"
+        ),
+        BaseWarning::SkippedStale(newest) => format!(
+            "skipping a newer base from nodes that a standby or a recovery had replaced by then; \
+             their last state is --base {newest} --at latest"
+        ),
+        BaseWarning::Stale => format!(
+            "base {} is from nodes that a standby or a recovery had replaced by then",
+            base.version
+        ),
+        BaseWarning::TakenOver(cluster_id) => format!(
+            "cluster {cluster_id} has taken over from the cluster that wrote this base, and its \
+             own backup has the later writes. After a failover, this backup may end with writes \
+             that were lost; to leave them out, pass --at with the version that coracle standby \
+             status shows there"
+        ),
+        BaseWarning::EndsBeforeRecovery(version) => format!(
+            "this base and its deltas end before the recovery of {}. The writes since are only in \
+             a later base; if coracle backup ls shows none, see coracle backup status",
+            timestamp(version_ms(version))
+        ),
+        BaseWarning::UnreadableMarker(error) => {
+            format!("a standby or a recovery may have followed this base: {error}")
         }
-        for warning in self.warnings(&chosen.base, args) {
-            output.note(&printable(&format!("warning: {warning}")));
-        }
-        Ok(chosen.base)
-    }
+    };
+    location.warnings(base, args.wanted()).into_iter().map(line).collect()
+}
 
-    /// Says why a selected base may not lead to the state that the user means.
-    pub fn warnings(&self, base: &BaseName, args: &SourceArgs) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let previous = self.before(base.version).filter(|_| args.base.is_none());
-        if let Some(previous) = previous
-            && previous.cluster_id != base.cluster_id
-            && self.markers.standby_of(&previous.series).is_none()
-        {
-            warnings.push(format!(
-                "this is the first base of cluster {}; the last state of cluster {} is --base {} \
-                 --at latest",
-                base.cluster_id, previous.cluster_id, previous.version
-            ));
-        }
-        // A version names a moment on purpose, as when it brings back lost writes.
-        let is_latest = args.at.and_then(At::version).is_none() && !args.is_base_alone();
-        if let Some(previous) = previous.filter(|it| is_latest && it.series != base.series)
-            && self
-                .markers
-                .recovery(&previous.series)
-                .is_some_and(|it| it.kept_upto < it.lost_before)
-        {
-            warnings.push(format!(
-                "this is the first base after a recovery, and lacks any writes that it lost; the \
-                 last state before it is --base {} --at latest",
-                previous.version
-            ));
-        }
-        if let Some(newest) = self.bases.iter().rfind(|it| it.complete)
-            && (is_latest && args.base.is_none() && newest.version > base.version)
-        {
-            warnings.push(format!(
-                "skipping a newer base from nodes that a standby or a recovery had replaced by \
-                 then; their last state is --base {} --at latest",
-                newest.version
-            ));
-        }
-        warnings.extend(match self.markers.of(&base.series) {
-            _ if self.is_stale(base) => Some(format!(
-                "base {} is from nodes that a standby or a recovery had replaced by then",
-                base.version
-            )),
-            Some(Ok(Successor { cluster_id, recovery: None })) => Some(format!(
-                "cluster {cluster_id} has taken over from the cluster that wrote this base, and \
-                 its own backup has the later writes. After a failover, this backup may end with \
-                 writes that were lost; to leave them out, pass --at with the version that \
-                 coracle standby status shows there"
-            )),
-            Some(Ok(Successor { recovery: Some(recovery), .. })) if is_latest => Some(format!(
-                "this base and its deltas end before the recovery of {}. The writes since are \
-                 only in a later base; if coracle backup ls shows none, see coracle backup status",
-                timestamp(version_ms(recovery.lost_before))
-            )),
-            Some(Err(error)) => {
-                Some(format!("a standby or a recovery may have followed this base: {error}"))
-            }
-            Some(Ok(_)) | None => None,
-        });
-        warnings
-    }
+/// Formats the warning for a base without a manifest.
+pub fn incomplete_warning(location: &Location, name: &BaseName) -> String {
+    printable(&format!(
+        "warning: skipping the base of {}, which is running, failed or damaged: {} is missing",
+        timestamp(name.time_ms()),
+        location.bucket.url().object(&layout::manifest(&name.folder))
+    ))
+}
 
-    /// Formats the warning for a base without a manifest.
-    pub fn incomplete_warning(&self, name: &BaseName) -> String {
-        printable(&format!(
-            "warning: skipping the base of {}, which is running, failed or damaged: {} is missing",
-            timestamp(name.time_ms()),
-            self.bucket.url().object(&layout::manifest(&name.folder))
-        ))
-    }
+/// Takes the result of opening the base that `args` have selected. Fails with the way past
+/// damage, or if the base may be stale.
+pub fn accept(
+    location: &Location,
+    name: &BaseName,
+    opened: Result<Base, Error>,
+    args: &SourceArgs,
+) -> Result<Base, Failure> {
+    let failed =
+        |error| past_damage(location, failure("open the base", &error), name.version, args);
+    let base = opened.map_err(failed)?;
+    check_current(location, &base, args).map(|()| base)
+}
 
-    /// Reads the manifest of a base.
-    pub async fn base(&self, name: &BaseName) -> Result<Base, Error> {
-        Base::open(self.bucket.clone(), &name.folder, self.keys.clone()).await
-    }
+/// Refuses a base that was selected by its time and has a [rival](Location::rival).
+fn check_current(location: &Location, base: &Base, args: &SourceArgs) -> Result<(), Failure> {
+    let Some(rival) = location.rival(base).filter(|_| args.base.is_none()) else { return Ok(()) };
+    let manifest = base.manifest();
+    let what = format!(
+        "two clusters have written to this backup at the same time, so the newest base may be \
+         stale: the last of cluster {} is {}, and the last of cluster {} is {}",
+        manifest.cluster_id, manifest.version, rival.cluster_id, rival.version
+    );
+    Err(Failure::new(Exit::Precondition, printable(&what)).next(
+        "select one with --base VERSION --at latest; stop the cluster that is out of use, and \
+         delete its bases with coracle backup rm",
+    ))
+}
 
-    /// Takes the result of opening the base that `args` have selected. Fails with the way past
-    /// damage, or if the base may be stale.
-    pub fn accept(
-        &self,
-        name: &BaseName,
-        opened: Result<Base, Error>,
-        args: &SourceArgs,
-    ) -> Result<Base, Failure> {
-        let failed = |error| self.past_damage(failure("open the base", &error), name.version, args);
-        let base = opened.map_err(failed)?;
-        self.check_current(&base, args).map(|()| base)
-    }
+/// Formats the flags that reach what `args` ask for from the base before the one with this
+/// version, if there is such a base.
+pub fn older_flags(location: &Location, base: u64, args: &SourceArgs) -> Option<String> {
+    let at = match args.at {
+        None => args.base,
+        Some(at) => at.version(),
+    };
+    let at = at.map_or_else(|| "latest".to_owned(), |version| version.to_string());
+    Some(format!("--base {} --at {at}", location.before(base)?.version))
+}
 
-    /// Refuses a base that was selected by its time if another cluster wrote bases while its own
-    /// existed, unless it continues that one, or a standby has taken over from that one. A lost
-    /// cluster that returns resumes its schedule, so the newest bases hold stale data. The cluster
-    /// that was restored in its place is not taken instead: that may have been a drill. For the
-    /// same reason, continuing a cluster does not count if that one's deltas pass the base.
-    fn check_current(&self, base: &Base, args: &SourceArgs) -> Result<(), Failure> {
-        let manifest = base.manifest();
-        let own = self.bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);
-        let Some(first_series) = own.map(|name| &name.series).min() else { return Ok(()) };
-        let has_gone_on = |name: &BaseName| {
-            self.ends.get(&name.series).is_some_and(|end| *end > manifest.version)
-        };
-        // The names of series sort by time.
-        let has_overlapped = |name: &BaseName| {
-            name.cluster_id != manifest.continues
-                && layout::series(name.time_ms(), "") > *first_series
-        };
-        let is_rival = |name: &&BaseName| {
-            name.version < manifest.version
-                && name.cluster_id != manifest.cluster_id
-                && self.markers.standby_of(&name.series).is_none()
-                && (has_gone_on(name) || has_overlapped(name))
-        };
-        let Some(rival) = self.usable().rfind(is_rival).filter(|_| args.base.is_none()) else {
-            return Ok(());
-        };
-        let what = format!(
-            "two clusters have written to this backup at the same time, so the newest base may be \
-             stale: the last of cluster {} is {}, and the last of cluster {} is {}",
-            manifest.cluster_id, manifest.version, rival.cluster_id, rival.version
-        );
-        Err(Failure::new(Exit::Precondition, printable(&what)).next(
-            "select one with --base VERSION --at latest; stop the cluster that is out of use, and \
-             delete its bases with coracle backup rm",
-        ))
+/// Adds the way past it to a failure that is damage in the base with this version.
+pub fn past_damage(location: &Location, failure: Failure, base: u64, args: &SourceArgs) -> Failure {
+    match older_flags(location, base, args).filter(|_| failure.exit == Exit::Unhealthy) {
+        Some(flags) => failure.next(format!(
+            "nothing was changed: put back a good copy of the object, or use the base before \
+             it and the deltas since with {flags}"
+        )),
+        None => failure,
     }
+}
 
-    /// Formats the flags that reach what `args` ask for from the base before the one with this
-    /// version, if there is such a base.
-    pub fn older_flags(&self, base: u64, args: &SourceArgs) -> Option<String> {
-        let at = match args.at {
-            None => args.base,
-            Some(at) => at.version(),
-        };
-        let at = at.map_or_else(|| "latest".to_owned(), |version| version.to_string());
-        Some(format!("--base {} --at {at}", self.before(base)?.version))
-    }
-
-    /// Adds the way past it to a failure that is damage in the base with this version.
-    pub fn past_damage(&self, failure: Failure, base: u64, args: &SourceArgs) -> Failure {
-        match self.older_flags(base, args).filter(|_| failure.exit == Exit::Unhealthy) {
-            Some(flags) => failure.next(format!(
-                "nothing was changed: put back a good copy of the object, or use the base before \
-                 it and the deltas since with {flags}"
-            )),
-            None => failure,
-        }
-    }
+/// Fails if the erasures of a newer base are unknown only because its key is missing.
+pub fn check_keys(erasures: &Erasures, args: &SourceArgs) -> Result<(), Failure> {
+    let Some(error) = erasures.missing_key().filter(|_| !args.ignore_lost_keys) else {
+        return Ok(());
+    };
+    Err(failure("read the erasures of a newer base", error).next(
+        "pass its key with --key-file FILE, and --allow-unencrypted if the selected base has \
+         none; if the key is lost, --ignore-lost-keys goes on, and erased keys may return",
+    ))
 }
 
 impl Source {

@@ -4,6 +4,7 @@
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Gap, Series, Span, Timeline};
+use coracle_backup::location::Location;
 use coracle_backup::successor::Successor;
 use coracle_proto::utc::rfc3339;
 use serde::Serialize;
@@ -11,7 +12,7 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::quote::printable;
 
-use super::source::{Location, failure};
+use super::source::failure;
 
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;

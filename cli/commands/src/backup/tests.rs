@@ -16,7 +16,7 @@ use coracle_proto::credentials::Sha256;
 use coracle_proto::v1;
 use tempfile::TempDir;
 
-use super::source::{self, Location};
+use super::source;
 use super::spans::Timelines;
 use super::{list, show};
 use crate::args::{At, Cli, Command, Format, Global, LocationArgs, SourceArgs};
@@ -122,14 +122,14 @@ impl Fixture {
         let state = State { keyspaces: vec![users], logged, erasures, ..State::default() };
         let name = DeltaName { from: version - (DAY_MS << 16), to: version };
         let new = NewDelta { name, state, inline: inline.into(), ..NewDelta::default() };
-        let bucket = Location::open(&self.location()).await.unwrap().bucket;
+        let bucket = source::locate(&self.location()).await.unwrap().bucket;
         let series = Series::new(bucket, &self.series, self.keys.clone());
         DeltaWriter::new(series).put(&new, [0; 32]).await.unwrap();
     }
 
     /// Puts a marker into the series.
     pub(crate) async fn supersede(&self, marker: Successor) {
-        let bucket = Location::open(&self.location()).await.unwrap().bucket;
+        let bucket = source::locate(&self.location()).await.unwrap().bucket;
         marker.put(&*bucket, &self.series, &self.keys, [0; 32]).await.unwrap();
     }
 
@@ -172,7 +172,7 @@ impl Fixture {
     }
 
     async fn versions(&self) -> Vec<u64> {
-        let location = Location::open(&self.location()).await.unwrap();
+        let location = source::locate(&self.location()).await.unwrap();
         location.bases.iter().map(|name| name.version).collect()
     }
 }
@@ -238,7 +238,7 @@ async fn an_encrypted_backup_is_listed_without_its_key_and_read_with_it() {
     fs::write(backup.path("backup.key"), &key).unwrap();
     backup.keys = Keys::new(vec![Key::parse(key.as_bytes()).unwrap()]);
     backup.add_base(1, Vec::new());
-    let views = list::views(&Location::open(&backup.location()).await.unwrap()).await.unwrap();
+    let views = list::views(&source::locate(&backup.location()).await.unwrap()).await.unwrap();
     assert!(views[0].state == "complete" && views[0].totals.is_none(), "{views:?}");
     assert_eq!(backup.run("verify @main").await.unwrap_err().exit, Exit::Denied);
     assert_eq!(backup.export("--prefix a --key-file @backup.key").await, "a/1\tday1\n");
@@ -271,7 +271,7 @@ async fn ls_tells_complete_bases_from_the_others() {
     let backup = Fixture::new(&[1, 2, 3]);
     backup.put(&layout::manifest(&folder(2)), b"garbage");
     fs::remove_file(backup.object(&layout::manifest(&folder(3)))).unwrap();
-    let views = list::views(&Location::open(&backup.location()).await.unwrap()).await.unwrap();
+    let views = list::views(&source::locate(&backup.location()).await.unwrap()).await.unwrap();
     let states: Vec<&str> = views.iter().map(|view| view.state).collect();
     assert_eq!(states, ["complete", "unreadable", "incomplete"]);
     assert_eq!(views[0].totals.as_ref().map(|totals| totals.records), Some(5));
@@ -285,7 +285,7 @@ async fn ls_tells_complete_bases_from_the_others() {
 #[tokio::test]
 async fn ls_verify_and_rm_cover_the_deltas() {
     let (backup, folder) = (Fixture::new(&[1]), layout::series(START_MS, CLUSTER));
-    let location = Location::open(&backup.location()).await.unwrap();
+    let location = source::locate(&backup.location()).await.unwrap();
     let mut writer =
         DeltaWriter::new(Series::new(location.bucket.clone(), &folder, Keys::default()));
     for day in 1..4 {
@@ -333,7 +333,7 @@ async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     backup.add_delta(6).await;
     assert_eq!(backup.changes("--after 2020-01-01").await.unwrap(), ["day2", "day3", "day6"]);
 
-    let location = Location::open(&backup.location()).await.unwrap();
+    let location = source::locate(&backup.location()).await.unwrap();
     let stale: Vec<bool> =
         list::views(&location).await.unwrap().iter().map(|it| it.stale).collect();
     assert_eq!(stale, [false, false, true]);

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Series, Size};
+use coracle_backup::location::Location;
 use coracle_backup::verify::{self, Report};
 use serde::Serialize;
 
@@ -16,7 +17,7 @@ use crate::output::{Output, bytes, count_of, plural};
 use crate::quote::printable;
 
 use super::list::NameView;
-use super::source::{Location, failure, words};
+use super::source::{self, failure, words};
 use super::spans::next_base;
 
 #[derive(Serialize)]
@@ -48,7 +49,7 @@ struct Checked {
 
 /// Runs `coracle backup verify`.
 pub(super) async fn run(args: &SourceArgs, all: bool, output: &Output) -> Result<(), Failure> {
-    let location = Location::open(&args.location).await?;
+    let location = source::locate(&args.location).await?;
     let names = select(&location, args, all, output)?;
     let mut bases = Vec::new();
     for name in &names {
@@ -87,9 +88,9 @@ fn select(
     let (complete, incomplete): (Vec<BaseName>, Vec<BaseName>) =
         location.bases.iter().cloned().partition(|name| name.complete);
     if !all || complete.is_empty() {
-        return Ok(vec![location.choose(args, output)?]);
+        return Ok(vec![source::choose(location, args, output)?]);
     }
-    incomplete.iter().for_each(|name| output.note(&location.incomplete_warning(name)));
+    incomplete.iter().for_each(|name| output.note(&source::incomplete_warning(location, name)));
     Ok(complete)
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use coracle_backup::Error;
 use coracle_backup::delta::{Batch, Chain, Change, Series, State};
+use coracle_backup::erasures::{Erased, Erasures, version_ms};
+use coracle_backup::location::Location;
 use coracle_backup::manifest::Manifest;
 use coracle_client::{Admin, EntityRule};
 use coracle_proto::limits::CLOCK_BOUND;
@@ -17,8 +19,7 @@ use tokio::time::timeout;
 use super::survey::Survey;
 use crate::args::{Global, LocationArgs, RecoverArgs};
 use crate::backup::alive;
-use crate::backup::erasures::{Erased, Erasures, version_ms};
-use crate::backup::source::{self, Location, parse_url, words};
+use crate::backup::source::{self, parse_url, words};
 use crate::context::{EnvVars, resolve};
 use crate::failure::Failure;
 use crate::output::{Output, timestamp};
@@ -232,7 +233,7 @@ async fn fill(view: &mut BackupView, location: &LocationArgs, kept: &Kept) -> Re
     view.words = words(&parse_url(&location.url)?, &location.key_files);
     // Names are enough for the last moment, so that needs no key.
     let listing = async {
-        let backup = Location::open(location).await?;
+        let backup = source::locate(location).await?;
         let base =
             backup.usable().rfind(|it| it.cluster_id == kept.cluster_id && it.version <= kept.last);
         let base = base.ok_or_else(|| Failure::failed("it has no base of this cluster"))?;

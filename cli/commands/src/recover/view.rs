@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_backup::erasures::version_ms;
 use coracle_proto::ring::Arc;
 use coracle_proto::v1;
 use coracle_server_diagnosis::shards_with_verb;
@@ -10,7 +11,6 @@ use serde::Serialize;
 use super::compare::{BackupView, Comparison, Kept, StandbyView};
 use super::names;
 use super::survey::Survey;
-use crate::backup::erasures::version_ms;
 use crate::output::{Column, count_of, plural, render, timestamp};
 use crate::quote::{printable, shell_word};
 

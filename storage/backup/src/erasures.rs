@@ -16,72 +16,85 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_backup::Error;
-use coracle_backup::delta::{Series, State};
-use coracle_backup::manifest::Manifest;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
 
-use super::source::{self, Location};
-use crate::args::SourceArgs;
-use crate::failure::Failure;
-
-/// Bits of a version below the millisecond.
-const COUNTER_BITS: u32 = 16;
+use crate::catalog::COUNTER_BITS;
+use crate::delta::{Series, State};
+use crate::error::Error;
+use crate::location::Location;
+use crate::manifest::Manifest;
 
 /// An erasure, and the cluster that recorded it.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) struct Known {
-    pub(crate) cluster_id: String,
-    pub(crate) keyspace: String,
-    pub(crate) keyspace_id: u32,
-    pub(crate) prefix_length: u32,
-    pub(crate) prefix_hash: Sha256,
-    pub(crate) erased_at_ms: u64,
+pub struct Known {
+    /// The cluster that recorded it.
+    pub cluster_id: String,
+    /// The keyspace's name.
+    pub keyspace: String,
+    /// The keyspace's id in that cluster.
+    pub keyspace_id: u32,
+    /// The length of the erased prefix, in bytes.
+    pub prefix_length: u32,
+    /// The hash of the prefix.
+    pub prefix_hash: Sha256,
+    /// When it began, in milliseconds since 1970.
+    pub erased_at_ms: u64,
 }
 
 /// The erasures that are known beside one base.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Erasures {
+pub struct Erasures {
     /// The base's cluster.
     cluster_id: String,
     /// The cluster that has taken over from it.
-    pub(super) standby: Option<String>,
+    pub(crate) standby: Option<String>,
     /// When the version of the base, or of the moment after it, was fixed.
-    pub(super) taken_at_ms: u64,
+    pub taken_at_ms: u64,
     known: BTreeSet<Known>,
     /// Why newer manifests could not be read.
-    pub(super) unread: Vec<Error>,
+    pub(crate) unread: Vec<Error>,
     /// The same for series that ended before the base's. Their key may be long out of use.
-    pub(super) unread_earlier: Vec<Error>,
+    pub(crate) unread_earlier: Vec<Error>,
     /// The cluster and the encoded access policy of each newer manifest that was read, oldest
     /// series first. Like an erasure, a revocation holds for older bases too.
-    pub(crate) newer_policies: Vec<(String, Bytes)>,
+    pub newer_policies: Vec<(String, Bytes)>,
 }
 
 /// What the newest objects of a series gave besides their erasures.
 #[derive(Default)]
-pub(super) struct SeriesRead {
+pub(crate) struct SeriesRead {
     /// See [`Erasures::newer_policies`].
-    pub(super) policies: Vec<(String, Bytes)>,
+    pub(crate) policies: Vec<(String, Bytes)>,
     /// Why objects could not be read.
-    pub(super) unread: Vec<Error>,
+    pub(crate) unread: Vec<Error>,
 }
 
 /// The erased prefixes of one keyspace: by length and hash, the time before which records are
 /// covered.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Erased(BTreeMap<u32, BTreeMap<Sha256, u64>>);
+pub struct Erased(BTreeMap<u32, BTreeMap<Sha256, u64>>);
+
+/// One prefix of an [`Erased`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ErasedPrefix {
+    /// The prefix's length in bytes.
+    pub length: u32,
+    /// The prefix's hash.
+    pub hash: Sha256,
+    /// The time before which records are covered, in milliseconds since 1970.
+    pub before_ms: u64,
+}
 
 /// Returns a version's time in milliseconds since 1970.
-pub(crate) fn version_ms(version: u64) -> u64 {
+pub fn version_ms(version: u64) -> u64 {
     version >> COUNTER_BITS
 }
 
 impl Erasures {
     /// Returns an empty set for a base of this cluster and time.
-    pub(crate) fn new(cluster_id: &str, taken_at_ms: u64) -> Erasures {
+    pub fn new(cluster_id: &str, taken_at_ms: u64) -> Erasures {
         Erasures { cluster_id: cluster_id.to_owned(), taken_at_ms, ..Erasures::default() }
     }
 
@@ -89,7 +102,7 @@ impl Erasures {
     /// newest delta above `moment`. Each lists all earlier ones of the series too.
     ///
     /// Damage is no error: it is the usual reason to read an older base.
-    pub(super) async fn add_series(
+    pub(crate) async fn add_series(
         &mut self,
         backup: &Location,
         series: &Series,
@@ -129,11 +142,12 @@ impl Erasures {
     }
 
     /// Adds erasures from another source.
-    pub(crate) fn add(&mut self, known: impl IntoIterator<Item = Known>) {
+    pub fn add(&mut self, known: impl IntoIterator<Item = Known>) {
         self.known.extend(known);
     }
 
-    pub(crate) fn add_manifest(&mut self, manifest: &Manifest) {
+    /// Adds the erasures that a manifest lists.
+    pub fn add_manifest(&mut self, manifest: &Manifest) {
         self.add(manifest.erasures.iter().filter_map(|erasure| {
             let keyspace = erasure.keyspace.as_ref()?;
             Some(Known {
@@ -147,18 +161,13 @@ impl Erasures {
         }));
     }
 
-    /// Fails if a newer manifest is intact and only its key is missing.
-    pub(crate) fn check_keys(&self, args: &SourceArgs) -> Result<(), Failure> {
-        let locked = self.unread.iter().find(|error| matches!(error, Error::NoKey { .. }));
-        let Some(error) = locked.filter(|_| !args.ignore_lost_keys) else { return Ok(()) };
-        Err(source::failure("read the erasures of a newer base", error).next(
-            "pass its key with --key-file FILE, and --allow-unencrypted if the selected base has \
-             none; if the key is lost, --ignore-lost-keys goes on, and erased keys may return",
-        ))
+    /// Returns the error of a newer manifest that is intact and only lacks its key.
+    pub fn missing_key(&self) -> Option<&Error> {
+        self.unread.iter().find(|error| matches!(error, Error::NoKey { .. }))
     }
 
     /// Returns one line for each manifest whose erasures may be missing.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let line = |error: &Error| {
             format!("warning: {error}; an erasure that only this object lists is not repeated")
         };
@@ -167,7 +176,7 @@ impl Erasures {
 
     /// Lists the erasures that concern a keyspace of the base. `new_name` is the name under which
     /// it is restored.
-    pub(crate) fn concerning(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Vec<Known> {
+    pub fn concerning(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Vec<Known> {
         let concerns = |known: &&Known| match known.erased_at_ms >= self.taken_at_ms {
             true => known.keyspace == keyspace.name || Some(known.keyspace.as_str()) == new_name,
             false if self.standby.as_ref() == Some(&known.cluster_id) => {
@@ -179,35 +188,70 @@ impl Erasures {
     }
 
     /// Returns the erased prefixes of a keyspace of the base. See [`Erasures::concerning`].
-    pub(crate) fn of(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Erased {
-        let mut erased = Erased::default();
-        for known in self.concerning(keyspace, new_name) {
+    pub fn of(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Erased {
+        let prefix = |known: Known| {
             let before_ms = match known.erased_at_ms >= self.taken_at_ms {
                 true => u64::MAX,
                 // The controller's clock dates the erasure, and a shard's clock the record.
                 false => known.erased_at_ms.saturating_sub(CLOCK_BOUND.as_millis() as u64),
             };
-            let hashes = erased.0.entry(known.prefix_length).or_default();
-            let latest = hashes.entry(known.prefix_hash).or_default();
-            *latest = before_ms.max(*latest);
-        }
-        erased
+            ErasedPrefix { length: known.prefix_length, hash: known.prefix_hash, before_ms }
+        };
+        self.concerning(keyspace, new_name).into_iter().map(prefix).collect()
     }
 }
 
 impl Erased {
     /// Returns whether a record of the base was erased. Costs one hash per distinct prefix length.
-    pub(crate) fn covers(&self, key: &[u8], version: u64) -> bool {
+    pub fn covers(&self, key: &[u8], version: u64) -> bool {
         self.0.iter().any(|(length, hashes)| {
             let before_ms = key.get(..*length as usize).and_then(|it| hashes.get(&Sha256::of(it)));
             before_ms.is_some_and(|before_ms| version_ms(version) < *before_ms)
         })
     }
 
+    /// Lists the prefixes. Collecting them gives an equal set.
+    pub fn prefixes(&self) -> impl Iterator<Item = ErasedPrefix> {
+        self.0.iter().flat_map(|(&length, hashes)| {
+            hashes.iter().map(move |(&hash, &before_ms)| ErasedPrefix { length, hash, before_ms })
+        })
+    }
+
+    /// Encodes it for a load.
+    pub fn to_proto(&self) -> Vec<v1::ErasedPrefix> {
+        let encode = |prefix: ErasedPrefix| v1::ErasedPrefix {
+            prefix_length: prefix.length,
+            prefix_hash: prefix.hash.0.to_vec().into(),
+            before_ms: prefix.before_ms,
+        };
+        self.prefixes().map(encode).collect()
+    }
+
+    /// Decodes the prefixes of a load. Returns `None` if a hash has another length than 32 bytes.
+    pub fn from_proto(prefixes: &[v1::ErasedPrefix]) -> Option<Erased> {
+        let decode = |prefix: &v1::ErasedPrefix| {
+            let hash = Sha256::from_bytes(&prefix.prefix_hash)?;
+            Some(ErasedPrefix { length: prefix.prefix_length, hash, before_ms: prefix.before_ms })
+        };
+        prefixes.iter().map(decode).collect()
+    }
+
     /// Returns bytes that differ between sets that cover different records.
-    pub(crate) fn identity(&self) -> Vec<u8> {
+    pub fn identity(&self) -> Vec<u8> {
         let entries = self.0.values().flatten();
         entries.flat_map(|(hash, ms)| hash.0.into_iter().chain(ms.to_be_bytes())).collect()
+    }
+}
+
+impl FromIterator<ErasedPrefix> for Erased {
+    /// Keeps the latest time of a prefix that appears twice.
+    fn from_iter<I: IntoIterator<Item = ErasedPrefix>>(prefixes: I) -> Erased {
+        let mut erased = Erased::default();
+        for ErasedPrefix { length, hash, before_ms } in prefixes {
+            let latest = erased.0.entry(length).or_default().entry(hash).or_default();
+            *latest = before_ms.max(*latest);
+        }
+        erased
     }
 }
 
@@ -260,5 +304,14 @@ mod tests {
         assert_eq!(erased("other", "users", 5, 500_000), Erased::default());
         assert_eq!(erased("source", "users", 4, 500_000), Erased::default());
         assert_ne!(own.identity(), erased("source", "users", 5, TAKEN_MS).identity());
+    }
+
+    #[test]
+    fn prefixes_give_an_equal_set_and_the_latest_time_of_each_counts() {
+        let earlier = erased("source", "users", 5, 500_000);
+        let later = erased("source", "users", 5, TAKEN_MS);
+        assert_eq!(Erased::from_proto(&earlier.to_proto()).as_ref(), Some(&earlier));
+        assert_eq!(Erased::from_proto(&[v1::ErasedPrefix::default()]), None);
+        assert_eq!(later.prefixes().chain(earlier.prefixes()).collect::<Erased>(), later);
     }
 }

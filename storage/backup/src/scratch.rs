@@ -9,14 +9,14 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 
-use coracle_backup::SectorCipher;
+use crate::sectors::SectorCipher;
 
 /// Bytes that are sealed together. Small, because a read decrypts all sectors that it touches.
 const SECTOR_BYTES: usize = 1 << 10;
 const SEALED_BYTES: usize = SECTOR_BYTES + SectorCipher::TAG_BYTES;
 
 /// A temporary file that only grows.
-pub(crate) struct Scratch {
+pub struct Scratch {
     file: File,
     cipher: Option<Box<SectorCipher>>,
     /// The number of sealed sectors.
@@ -26,13 +26,15 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    pub(crate) fn new(is_encrypted: bool) -> io::Result<Scratch> {
+    /// Creates an empty file in the system's temporary directory. Its key affects only the bytes on
+    /// the disk, so a simulation need not reproduce it.
+    pub fn new(is_encrypted: bool) -> io::Result<Scratch> {
         let cipher = is_encrypted.then(|| Box::new(SectorCipher::new(&rand::random::<[u8; 32]>())));
         Ok(Scratch { file: tempfile::tempfile()?, cipher, sectors: 0, tail: Vec::new() })
     }
 
     /// Fills `bytes` with what was written from `offset` on.
-    pub(crate) fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+    pub fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let Some(cipher) = &self.cipher else { return self.file.read_exact_at(bytes, offset) };
         let first = self.sectors.min(offset / SECTOR_BYTES as u64);
         let end = self.sectors.min((offset + bytes.len() as u64).div_ceil(SECTOR_BYTES as u64));

@@ -11,10 +11,10 @@ use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_backup::data::Record;
 use coracle_proto::credentials::Sha256;
 
-use super::scratch::Scratch;
+use crate::data::Record;
+use crate::scratch::Scratch;
 
 /// One for each value of an [`Id`]'s first byte.
 const PARTITIONS: usize = 256;
@@ -36,7 +36,7 @@ type Id = [u8; ID_BYTES];
 
 /// One change in the index.
 #[derive(Clone, Copy)]
-pub(crate) struct Entry {
+pub struct Entry {
     id: Id,
     version: u64,
     /// Where its record begins in the file.
@@ -46,7 +46,7 @@ pub(crate) struct Entry {
 }
 
 /// Collects changes in any order.
-pub(crate) struct Collector {
+pub struct Collector {
     file: BufWriter<Scratch>,
     size: u64,
     partitions: Vec<Partition>,
@@ -59,24 +59,25 @@ struct Partition {
 }
 
 /// The last change of each key.
-pub(crate) struct LastChanges {
+pub struct LastChanges {
     file: Scratch,
     /// The first id of each page of the index, and its place. Ascending.
     pages: Vec<(Id, Range<u64>)>,
     /// For each page, the bytes of its keys and values.
     page_bytes: Vec<u64>,
     /// The keyspaces that were deleted since the base: the name and last moment of each.
-    pub(crate) deleted: Vec<(String, u64)>,
+    pub deleted: Vec<(String, u64)>,
 }
 
 impl Collector {
-    pub(crate) fn new(is_encrypted: bool) -> io::Result<Collector> {
+    /// Creates an empty one, in a [`Scratch`] file.
+    pub fn new(is_encrypted: bool) -> io::Result<Collector> {
         let file = BufWriter::new(Scratch::new(is_encrypted)?);
         Ok(Collector { file, size: 0, partitions: vec![Partition::default(); PARTITIONS] })
     }
 
     /// Adds a change. A deletion uses only the record's keyspace, key and version.
-    pub(crate) fn push(&mut self, record: &Record, is_deletion: bool) -> io::Result<()> {
+    pub fn push(&mut self, record: &Record, is_deletion: bool) -> io::Result<()> {
         let offset = self.size;
         if !is_deletion {
             self.append(&record.keyspace.to_be_bytes())?;
@@ -98,7 +99,7 @@ impl Collector {
     }
 
     /// Sorts the index. Of two changes with the same key and version, the later one counts.
-    pub(crate) fn finish(mut self) -> io::Result<LastChanges> {
+    pub fn finish(mut self) -> io::Result<LastChanges> {
         self.file.flush()?;
         let (mut pages, mut page_bytes) = (Vec::new(), Vec::new());
         for Partition { written, pending } in std::mem::take(&mut self.partitions) {
@@ -133,17 +134,17 @@ impl Collector {
 
 impl LastChanges {
     /// Returns the number of pages of the index.
-    pub(crate) fn pages(&self) -> usize {
+    pub fn pages(&self) -> usize {
         self.pages.len()
     }
 
     /// Returns the bytes of keys and values that some pages name.
-    pub(crate) fn bytes(&self, pages: Range<usize>) -> u64 {
+    pub fn bytes(&self, pages: Range<usize>) -> u64 {
         self.page_bytes[pages].iter().sum()
     }
 
     /// Returns the last change of a key, if it has one.
-    pub(crate) fn find(&self, keyspace: u32, key: &[u8]) -> io::Result<Option<Entry>> {
+    pub fn find(&self, keyspace: u32, key: &[u8]) -> io::Result<Option<Entry>> {
         let id = id_of(keyspace, key);
         let after = self.pages.partition_point(|(first, _)| *first <= id);
         match self.pages[..after].last() {
@@ -155,12 +156,12 @@ impl LastChanges {
     }
 
     /// Lists the changes of a page.
-    pub(crate) fn page(&self, page: usize) -> io::Result<Vec<Entry>> {
+    pub fn page(&self, page: usize) -> io::Result<Vec<Entry>> {
         read_page(&self.file, &self.pages[page].1)
     }
 
     /// Reads the record that a change wrote; `None` for a deletion.
-    pub(crate) fn record(&self, entry: Entry) -> io::Result<Option<Record>> {
+    pub fn record(&self, entry: Entry) -> io::Result<Option<Record>> {
         if entry.is_deletion() {
             return Ok(None);
         }
@@ -172,7 +173,8 @@ impl LastChanges {
 }
 
 impl Entry {
-    pub(crate) fn is_deletion(self) -> bool {
+    /// Returns whether the change deleted its key.
+    pub fn is_deletion(self) -> bool {
         self.size == 0
     }
 }

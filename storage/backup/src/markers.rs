@@ -3,9 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_backup::catalog::BaseName;
-use coracle_backup::successor::{Recovery, Successor};
-use coracle_backup::{Bucket, Error, Keys, layout};
+use crate::bucket::Bucket;
+use crate::catalog::BaseName;
+use crate::error::Error;
+use crate::keys::Keys;
+use crate::layout;
+use crate::successor::{Recovery, Successor};
 
 /// The marker of each superseded series, or why it is unreadable, by the series' folder.
 pub struct Markers(BTreeMap<String, Result<Successor, Error>>);
@@ -13,7 +16,7 @@ pub struct Markers(BTreeMap<String, Result<Successor, Error>>);
 impl Markers {
     /// Reads the markers of the series of `bases`. Fails only if the bucket is away, because an
     /// unreadable marker must not prevent a restore.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         bucket: &dyn Bucket,
         keys: &Keys,
         bases: &[BaseName],
@@ -29,24 +32,24 @@ impl Markers {
     }
 
     /// Returns the marker of a series, if it has one.
-    pub(super) fn of(&self, series: &str) -> Option<&Result<Successor, Error>> {
+    pub fn of(&self, series: &str) -> Option<&Result<Successor, Error>> {
         self.0.get(series)
     }
 
     /// Returns the recovery that has ended a series.
-    pub(super) fn recovery(&self, series: &str) -> Option<&Recovery> {
+    pub fn recovery(&self, series: &str) -> Option<&Recovery> {
         self.of(series)?.as_ref().ok()?.recovery.as_ref()
     }
 
     /// Returns the last version of a series that its cluster can have written before a recovery
     /// ended it, or `u64::MAX`.
-    pub(crate) fn last_version(&self, series: &str) -> u64 {
+    pub fn last_version(&self, series: &str) -> u64 {
         self.recovery(series).map_or(u64::MAX, |it| it.lost_before.saturating_sub(1))
     }
 
     /// Returns the id of the standby that has taken over from the writer of a series, there or in a
     /// later one. A cluster that begins a series after the marker may be the one in use.
-    pub(super) fn standby_of(&self, series: &str) -> Option<&str> {
+    pub(crate) fn standby_of(&self, series: &str) -> Option<&str> {
         let cluster_id = layout::parse_series(series);
         let later = self.0.iter().filter(|it| it.0.as_str() >= series);
         let own = later.filter(|it| layout::parse_series(it.0) == cluster_id);
@@ -56,7 +59,7 @@ impl Markers {
 
     /// Returns whether a standby or a recovery has replaced one of these nodes, whose cluster wrote
     /// `series` last.
-    pub(crate) fn replaces(&self, series: &str, nodes: &[u64]) -> bool {
+    pub fn replaces(&self, series: &str, nodes: &[u64]) -> bool {
         let own =
             self.0.keys().filter(|it| layout::parse_series(it) == layout::parse_series(series));
         let mut lost = own.filter_map(|it| self.recovery(it)).flat_map(|it| &it.lost);
@@ -64,7 +67,7 @@ impl Markers {
     }
 
     /// Returns whether a base was written by nodes that had been replaced by then.
-    pub(super) fn is_stale(&self, base: &BaseName, bases: &[BaseName]) -> bool {
+    pub(crate) fn is_stale(&self, base: &BaseName, bases: &[BaseName]) -> bool {
         let has_begun = |standby: &str| {
             let mut own = bases.iter().filter(|it| it.complete && it.cluster_id == standby);
             own.any(|it| it.version < base.version)
