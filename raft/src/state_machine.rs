@@ -5,6 +5,7 @@
 
 pub mod local_groups;
 mod child_backlog;
+mod recent_imports;
 mod live_state;
 mod lookups;
 mod applied_state;

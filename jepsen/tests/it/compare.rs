@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_client::admin::{NewKeyspace, SplitAt, Verdict};
-use coracle_client::{Client, ErrorKind, NodeId, ShardId};
+use coracle_client::admin::{BeginRestore, Init, NewKeyspace, RestoreKeyspace, SplitAt, Verdict};
+use coracle_client::{Client, EntityRule, ErrorKind, NodeId, ShardId};
 use coracle_jepsen::cluster::SimCluster;
 use coracle_jepsen::cluster::net::Down;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE;
+use coracle_proto::v1;
+use coracle_proto::v1::change_standby_request::Step;
 use coracle_raft::group::Agreement;
 use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
 use coracle_storage_env::fs::faulty::Loss;
@@ -18,6 +20,9 @@ use tokio::time::{Instant, sleep};
 use crate::clocks::{host, new_client, run};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// The fence of a standby's follower, or of a restore.
+const FENCE: u64 = 7;
 
 async fn start(cluster: &SimCluster) -> Client {
     cluster.bootstrap().await.expect("a cluster");
@@ -75,6 +80,122 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "timed out: {what}");
         sleep(Duration::from_millis(100)).await;
     }
+}
+
+/// Returns an import of 64 new keys into the default keyspace, at one version.
+fn import_of(number: u64, version: u64) -> v1::ImportRequest {
+    let record = |key: u64| v1::ImportRecord {
+        key: format!("{number}/{key}").into(),
+        version,
+        ..Default::default()
+    };
+    let (keyspace_id, records) = (DEFAULT_KEYSPACE.0, (0..64).map(record).collect());
+    v1::ImportRequest { keyspace_id, fence: FENCE, records, ..Default::default() }
+}
+
+/// Compares shard 1 ten times while `import` is called again and again. Returns all verdicts.
+async fn compare_during(client: &Client, mut import: impl AsyncFnMut()) -> Vec<Verdict> {
+    let (admin, is_done) = (client.admin(), Cell::new(false));
+    let importing = async {
+        while !is_done.get() {
+            import().await;
+        }
+    };
+    let comparing = async {
+        let mut verdicts = Vec::new();
+        for _ in 0..10 {
+            for replica in admin.compare_replicas(ShardId(1)).await.expect("a comparison") {
+                assert_eq!(replica.skipped.is_some(), replica.verdict == Verdict::Unknown);
+                verdicts.push(replica.verdict);
+            }
+        }
+        is_done.set(true);
+        verdicts
+    };
+    tokio::join!(importing, comparing).1
+}
+
+#[track_caller]
+fn assert_skipped_without_alarm(verdicts: &[Verdict]) {
+    let is_calm = verdicts.iter().all(|it| matches!(it, Verdict::Equal | Verdict::Unknown));
+    assert!(is_calm && verdicts.contains(&Verdict::Unknown), "{verdicts:?}");
+}
+
+#[test]
+fn a_standby_is_skipped_during_a_base_and_compared_while_it_follows() {
+    const PRIMARY: &str = "0a1b2c3d-0000-4000-8000-000000000001";
+    const BASE: u64 = 1_000;
+    run(3, async |cluster| {
+        for at in 0..3 {
+            cluster.boot(at).await.expect("the node starts");
+        }
+        let client = cluster.client("follower").any_role().connect_lazy().expect("a client");
+        let (admin, init) = (client.admin(), Init { shards: 1, replicas: 3, nodes: 3 });
+        admin.init_standby(init, PRIMARY, 42).await.expect("a standby");
+        sleep(5 * SECOND).await;
+        let cluster_id = PRIMARY.to_owned();
+        let follow = v1::FollowStep { cluster_id, hash_seed: 42, ..Default::default() };
+        admin.change_standby(FENCE, Step::Follow(follow)).await.expect("the fence");
+
+        let mut number = 0;
+        let base = async || {
+            number += 1;
+            let part = v1::ImportRequest { position: BASE, is_base: true, ..import_of(number, 9) };
+            admin.import(part).await.expect("a part of the base");
+        };
+        assert_skipped_without_alarm(&compare_during(&client, base).await);
+        assert_eq!(unequal(&client, ShardId(1)).await, []);
+
+        let mut delta = async || {
+            number += 1;
+            let applied = BASE + number;
+            let changes = v1::ImportRequest { position: BASE, ..import_of(number, applied) };
+            admin.import(changes).await.expect("a delta");
+            let progress = v1::ProgressStep { applied, base: BASE, ..Default::default() };
+            admin.change_standby(FENCE, Step::Progress(progress)).await.expect("a report");
+        };
+        delta().await;
+        assert_eq!(compare_during(&client, &mut delta).await, [Verdict::Equal; 30]);
+
+        plant(cluster, 2, ShardId(1), "planted").await;
+        let verdicts = compare_during(&client, &mut delta).await;
+        let count = |verdict: Verdict| verdicts.iter().filter(|it| **it == verdict).count();
+        assert_eq!((count(Verdict::Equal), count(Verdict::Differs)), (20, 10), "{verdicts:?}");
+    });
+}
+
+#[test]
+fn a_restore_that_begins_during_a_comparison_raises_no_alarm() {
+    run(3, async |cluster| {
+        let client = start(cluster).await;
+        let admin = client.admin();
+        let (name, history) = ("copy".to_owned(), 60 * SECOND);
+        let begin = BeginRestore {
+            version: 1,
+            fingerprint: "copy".into(),
+            keyspaces: vec![RestoreKeyspace { name, entity_rule: EntityRule::Whole, history }],
+            fence: FENCE,
+            ..BeginRestore::default()
+        };
+        let (mut begun, mut number) = (None, 0);
+        let mut load = async || {
+            if begun.is_none() {
+                let keyspaces =
+                    admin.backups().begin_restore(&begin).await.expect("begun").keyspaces;
+                let id = keyspaces[0].info.id;
+                begun = Some((id, admin.restore_version(id, FENCE).await.expect("a version")));
+            }
+            let (keyspace_id, first) = begun.expect("it has begun");
+            number += 1;
+            let (position, keys) = (first + number, import_of(number, 0));
+            let load = v1::ImportRequest { keyspace_id, position, is_restore: true, ..keys };
+            admin.import(load).await.expect("a load");
+        };
+        let mut verdicts = compare_during(&client, &mut load).await;
+        verdicts.extend(compare_during(&client, &mut load).await);
+        assert_skipped_without_alarm(&verdicts);
+        assert_eq!(unequal(&client, ShardId(1)).await, []);
+    });
 }
 
 #[test]

@@ -79,6 +79,12 @@ impl Group {
         self.with_state(move |state| state.checkpoint(&dir)).await
     }
 
+    /// Returns whether this replica may have imported records at or below `version` after `index`.
+    /// What it reads at that version then depends on how far it has applied.
+    pub async fn has_imported(&self, index: u64, version: u64) -> Result<bool, GroupError> {
+        self.with_state(move |state| Ok(state.has_imported(index, version))).await
+    }
+
     /// Compacts the whole store, dropping superseded versions, tombstones and expired values that
     /// can no longer be read. Continues if the caller gives up; ends early if the replica stops or
     /// installs a snapshot. A leader first advances the group clock, because data in an idle group

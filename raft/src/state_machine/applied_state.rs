@@ -24,6 +24,7 @@ use super::dead_ranges::DeadRange;
 use super::key_observers::{KeyObservers, ObservedChange};
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
 use super::lookups::lookups;
+use super::recent_imports::AppliedImport;
 use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
 use crate::command::descriptor::Descriptor;
@@ -248,6 +249,12 @@ impl AppliedState {
         self.store()?.engine().checkpoint(dir).map_err(io::Error::other)
     }
 
+    /// Returns whether an entry after `index` may have written at or below `version`. It covers
+    /// every earlier checkpoint, because a batch is written and published under one lock. Blocks.
+    pub(crate) fn has_imported(&self, index: u64, version: u64) -> bool {
+        self.0.current.read().imports.reach(index, version)
+    }
+
     /// Returns the ranges that are worth a [`AppliedState::compact_range`]. Blocks.
     pub(crate) fn garbage_ranges(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
         self.store()?.garbage().map_err(io::Error::other)
@@ -439,6 +446,7 @@ impl AppliedState {
     ) -> Vec<Replies> {
         let PreparedBatch { store, group, membership, last, replies, splits, bytes, .. } = prepared;
         self.0.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
+        prepared.imports.into_iter().for_each(|import| current.imports.push(import));
         // Reset only on a split: a cleanup may have finished since the batch was prepared.
         if splits {
             *self.0.arc_bytes.lock() = Some(self.bytes_of_part(&group));
@@ -558,6 +566,7 @@ impl Draft {
             batch,
             replies,
             splits,
+            imports: entries.iter().filter_map(AppliedImport::of).collect(),
             extra_step,
         })
     }
@@ -640,6 +649,7 @@ pub(super) struct PreparedBatch {
     replies: Vec<Replies>,
     /// Whether the batch leaves out-of-range keys.
     splits: bool,
+    imports: Vec<AppliedImport>,
     /// An extra step required before or right after the write.
     pub(super) extra_step: Option<ExtraStep>,
 }

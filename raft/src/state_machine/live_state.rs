@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::state::{CachedReads, Engine, Filter, FilterState, MetaName, ReplicaState};
 
 use super::child_backlog::ChildBacklog;
+use super::recent_imports::RecentImports;
 use crate::apply::dedup::DedupSize;
 use crate::apply::history::History;
 use crate::apply::{GroupState, Membership, MergeState};
@@ -33,6 +34,8 @@ pub(super) struct LiveState {
     pub(super) provisional_epoch: Option<u64>,
     /// The batches retained for a prepared child store.
     pub(super) backlog: Option<ChildBacklog>,
+    /// See [`super::AppliedState::has_imported`].
+    pub(super) imports: RecentImports,
 }
 
 /// A copy of the metadata that async tasks read without waiting for a store write.
@@ -141,6 +144,7 @@ impl LiveState {
             provisional_epoch,
             durable,
             backlog,
+            imports: RecentImports::unknown_upto(last_applied.map_or(0, |id| id.index())),
         };
         // Freshly loaded state is durable.
         loaded.durable = loaded.progress();

@@ -5,6 +5,10 @@
 //! version is fixed, neither lag nor expiry nor compaction can change a hash. A replica that cannot
 //! supply the version is left out.
 //!
+//! Only imports write below a fixed version. A standby is therefore compared at the version that
+//! its follower has reached, and a replica is left out if an import went below the version before
+//! its checkpoint was made.
+//!
 //! The record is the only state: the schedule follows from it, and the controller repeats its marks
 //! to the replicas. Nothing is rebuilt unasked, because that would destroy a defect's evidence.
 

@@ -60,9 +60,10 @@ impl Controller {
             return Ok(());
         }
         let keyspaces = compared_keyspaces(&map);
+        let version_max = self.version_max(&map).await?;
         let mut comparisons = Vec::new();
         for shard in map.shards.iter().filter(|shard| next.contains(&shard.id)) {
-            comparisons.push(self.compare_shard(shard, &keyspaces, map.hash_seed));
+            comparisons.push(self.compare_shard(shard, &keyspaces, map.hash_seed, version_max));
         }
         let results = join_all(comparisons).await;
         for result in &results {
@@ -99,14 +100,26 @@ impl Controller {
         oldest.map_or_else(due, |(_, shard)| vec![shard])
     }
 
+    /// Returns the highest version at which to compare. A standby still imports changes below a
+    /// version that is fixed now, but none up to the one that its follower has reported.
+    async fn version_max(&self, map: &v1::ShardMap) -> Result<u64, Fault> {
+        if map.role() != v1::ClusterRole::Standby {
+            return Ok(u64::MAX);
+        }
+        let (_, standby) = self.records.load_standby().await?;
+        Ok(if standby.applied == 0 { u64::MAX } else { standby.applied })
+    }
+
     async fn compare_shard(
         &self,
         shard: &v1::Shard,
         keyspaces: &[v1::Keyspace],
         hash_seed: u64,
+        version_max: u64,
     ) -> v1::ShardComparison {
         let replicas: Vec<&v1::Replica> = members(shard).collect();
         let fixed = self.fix_on_any(shard.id, &replicas).await;
+        let fixed = fixed.map(|it| peer::FixedShard { version: it.version.min(version_max), ..it });
         let hashes = match &fixed {
             Ok(fixed) => {
                 let request = peer::HashReplica {

@@ -116,7 +116,8 @@ async fn hash(env: &Env, task: &Task, dir: &Path) -> Result<peer::ReplicaHashes,
     env.background(close).await
 }
 
-/// Makes a checkpoint in `dir` once the replica has applied the index, and returns its path.
+/// Makes a checkpoint in `dir` once the replica has applied the index, and returns its path. Fails
+/// unless it has the same keys at the version as the replica had at the index.
 async fn make_checkpoint(
     env: &Env,
     request: &peer::HashReplica,
@@ -135,6 +136,10 @@ async fn make_checkpoint(
     let store = dir.join("store");
     let made = group.checkpoint(store.clone()).await;
     made.map_err(|error| format!("cannot make a checkpoint: {error}"))?;
+    // The other replicas' checkpoints may have more or fewer of those records.
+    if group.has_imported(request.index, request.version).await.map_err(|e| e.to_string())? {
+        return Err("a restore, a standby's base or a snapshot is filling it".to_owned());
+    }
     Ok(store)
 }
 
