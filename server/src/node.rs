@@ -94,6 +94,7 @@ use crate::rpc::http::Probe;
 use crate::rpc::import::ImportApi;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
+use crate::rpc::load::Loads;
 use crate::rpc::recovery::RecoveryApi;
 use crate::rpc::standby::StandbyApi;
 use crate::rpc::{cluster_check, response_bytes};
@@ -404,7 +405,8 @@ impl NodeContext {
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
-        let imports = ImportServiceServer::new(ImportApi(member.router.clone()));
+        let loads = Loads::new(member.router.clone(), &self.parts, self.backup_keys.clone());
+        let imports = ImportServiceServer::new(ImportApi(member.router.clone(), loads));
         let feed =
             Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let queues = QueueServiceServer::new(crate::rpc::queue::Queues::new(member.router.clone()));

@@ -28,6 +28,7 @@ pub mod queue;
 pub mod cluster;
 pub(crate) mod admin;
 pub(crate) mod access;
+pub(crate) mod load;
 pub(crate) mod import;
 pub(crate) mod backup;
 pub(crate) mod standby;

@@ -184,6 +184,8 @@ pub struct Storage {
 pub struct Backup {
     /// The URLs at or below which the node may use a bucket.
     pub allow: Vec<BucketUrl>,
+    /// Further URLs, at or below which it may only read.
+    pub read: Vec<BucketUrl>,
     /// Key files. The first encrypts, all decrypt.
     pub keys: Vec<PathBuf>,
     /// Bytes per second that all uploads together read from their checkpoints.
@@ -251,6 +253,8 @@ pub struct Test {
     pub skip_drain: bool,
     /// Whether the node starts change logs and serves watches.
     pub change_log: bool,
+    /// Whether deltas, their parts and their files are tiny.
+    pub small_deltas: bool,
     /// Name of the injected defect.
     pub mutant: String,
     /// The version that the node claims instead of its own.
@@ -317,6 +321,7 @@ impl Config {
                 hold_steps: values.duration("test.hold_steps"),
                 skip_drain: values.bool("test.skip_drain"),
                 change_log: values.bool("test.change_log"),
+                small_deltas: values.bool("test.small_deltas"),
                 mutant: values.text("test.mutant"),
                 version: Release::parse(&values.text("test.version")),
             },
@@ -465,6 +470,7 @@ impl TypedValues<'_> {
         let url = |text: &String| BucketUrl::parse(text).expect("a parsed URL parses again");
         Backup {
             allow: self.texts("backup.allow").iter().map(url).collect(),
+            read: self.texts("backup.read").iter().map(url).collect(),
             keys: self.texts("backup.keys").iter().map(PathBuf::from).collect(),
             rate: self.number("backup.rate"),
         }

@@ -27,6 +27,7 @@ mod service_access;
 #[path = "../../request/tests/it/service_harness.rs"]
 mod service_harness;
 mod service_kv;
+mod service_load;
 mod service_outcomes;
 mod service_pipeline;
 mod tls_credentials;

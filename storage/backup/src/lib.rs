@@ -28,6 +28,7 @@ pub mod moment;
 pub mod scratch;
 pub mod last_changes;
 pub mod merge;
+pub mod load;
 
 pub use bucket::{Bucket, Buckets, Listing};
 pub use error::Error;

@@ -261,8 +261,12 @@ mutants! {
     TakesBeforeDue = "takes-before-due",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
+    /// The controller puts a delta without waiting for the last of its parts.
+    DeltaPrecedesLastPart = "delta-precedes-last-part",
     /// A restore's import is applied at or below the GC threshold.
     ImportPassesThreshold = "import-passes-threshold",
+    /// A load leaves out an expired change, instead of deleting its key.
+    DropsExpiredChange = "drops-expired-change",
     /// A recovered cluster goes on in the series of its backup that holds the lost writes.
     RecoveryKeepsSeries = "recovery-keeps-series",
     /// A cluster on copied disks goes on in the original's series.

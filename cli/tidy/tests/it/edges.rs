@@ -9,7 +9,7 @@ const EDGES: &Edges = &[
     ("proto", &[]),
     ("storage-env", &[]),
     ("storage", &["storage-env"]),
-    ("backup", &["proto"]),
+    ("backup", &["proto", "storage-env"]),
     ("raft", &["proto", "storage", "storage-env"]),
     ("server-base", &["backup", "proto", "storage-env"]),
     ("server-security", &["proto", "server-base", "storage-env"]),

@@ -398,6 +398,14 @@ pub(super) const KEYS: &[Key] = &[
              data elsewhere. Credentials come from the environment.",
     },
     Key {
+        name: "backup.read",
+        kind: Kind::BucketUrls,
+        default_value: DefaultValue::Fixed(""),
+        doc: "Further URLs, at or below which the node may only read backups, for a restore or for \
+             a standby's base. Where neither this nor backup.allow covers a backup, the command \
+             reads all its files itself, which is slower.",
+    },
+    Key {
         name: "backup.keys",
         kind: Kind::KeyFiles,
         default_value: DefaultValue::Fixed(""),
@@ -509,6 +517,13 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("true"),
         doc: "If false, the node starts no change log and refuses watches, to measure what the \
              log costs. A log that has started goes on.",
+    },
+    Key {
+        name: "test.small_deltas",
+        kind: Kind::Bool,
+        default_value: DefaultValue::Fixed("false"),
+        doc: "Makes the deltas of continuous backups tiny, so that a few writes give several parts \
+             and files.",
     },
     Key {
         name: "test.mutant",

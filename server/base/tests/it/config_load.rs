@@ -386,6 +386,8 @@ fn backup_lists_come_from_the_file_or_from_text_with_commas() {
     let keys = load(&set(&[("backup.keys", "new.key,old.key")])).backup.keys;
     assert_eq!(keys, ["new.key", "old.key"].map(std::path::PathBuf::from));
     assert_eq!(codes(&set(&[("backup.allow", "relative/path")])), [Code::Form]);
+    let backup = load(&set(&[("backup.read", "s3://bucket/prod")])).backup;
+    assert_eq!((backup.read.len(), backup.allow.len()), (1, 0));
     assert_eq!(codes(&file("[backup]\nkeys = [1]\n")), [Code::Type]);
 }
 

@@ -128,6 +128,7 @@ async fn every_method_needs_its_role() {
     cases.extend(queue_cases());
     cases.extend(admin_cases(cluster.ports[0].peer.to_string()));
     cases.push(case("ImportService/Import", &(), ADMIN));
+    cases.push(case("ImportService/Load", &(), ADMIN));
     cases.extend(diagnosis_cases());
     cases.extend(recovery_cases());
     cases.extend(standby_cases());
