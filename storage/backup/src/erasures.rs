@@ -76,17 +76,6 @@ pub(crate) struct SeriesRead {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Erased(BTreeMap<u32, BTreeMap<Sha256, u64>>);
 
-/// One prefix of an [`Erased`].
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct ErasedPrefix {
-    /// The prefix's length in bytes.
-    pub length: u32,
-    /// The prefix's hash.
-    pub hash: Sha256,
-    /// The time before which records are covered, in milliseconds since 1970.
-    pub before_ms: u64,
-}
-
 /// Returns a version's time in milliseconds since 1970.
 pub fn version_ms(version: u64) -> u64 {
     version >> COUNTER_BITS
@@ -189,15 +178,16 @@ impl Erasures {
 
     /// Returns the erased prefixes of a keyspace of the base. See [`Erasures::concerning`].
     pub fn of(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Erased {
-        let prefix = |known: Known| {
+        let mut erased = Erased::default();
+        for known in self.concerning(keyspace, new_name) {
             let before_ms = match known.erased_at_ms >= self.taken_at_ms {
                 true => u64::MAX,
                 // The controller's clock dates the erasure, and a shard's clock the record.
                 false => known.erased_at_ms.saturating_sub(CLOCK_BOUND.as_millis() as u64),
             };
-            ErasedPrefix { length: known.prefix_length, hash: known.prefix_hash, before_ms }
-        };
-        self.concerning(keyspace, new_name).into_iter().map(prefix).collect()
+            erased.insert(known.prefix_length, known.prefix_hash, before_ms);
+        }
+        erased
     }
 }
 
@@ -210,30 +200,26 @@ impl Erased {
         })
     }
 
-    /// Lists the prefixes. Collecting them gives an equal set.
-    pub fn prefixes(&self) -> impl Iterator<Item = ErasedPrefix> {
-        self.0.iter().flat_map(|(&length, hashes)| {
-            hashes.iter().map(move |(&hash, &before_ms)| ErasedPrefix { length, hash, before_ms })
-        })
-    }
-
     /// Encodes it for a load.
     pub fn to_proto(&self) -> Vec<v1::ErasedPrefix> {
-        let encode = |prefix: ErasedPrefix| v1::ErasedPrefix {
-            prefix_length: prefix.length,
-            prefix_hash: prefix.hash.0.to_vec().into(),
-            before_ms: prefix.before_ms,
-        };
-        self.prefixes().map(encode).collect()
+        let mut prefixes = Vec::new();
+        for (&prefix_length, hashes) in &self.0 {
+            for (hash, &before_ms) in hashes {
+                let prefix_hash = Bytes::copy_from_slice(&hash.0);
+                prefixes.push(v1::ErasedPrefix { prefix_length, prefix_hash, before_ms });
+            }
+        }
+        prefixes
     }
 
-    /// Decodes the prefixes of a load. Returns `None` if a hash has another length than 32 bytes.
+    /// Decodes the prefixes of a load. Returns `None` if a hash does not have 32 bytes.
     pub fn from_proto(prefixes: &[v1::ErasedPrefix]) -> Option<Erased> {
-        let decode = |prefix: &v1::ErasedPrefix| {
+        let mut erased = Erased::default();
+        for prefix in prefixes {
             let hash = Sha256::from_bytes(&prefix.prefix_hash)?;
-            Some(ErasedPrefix { length: prefix.prefix_length, hash, before_ms: prefix.before_ms })
-        };
-        prefixes.iter().map(decode).collect()
+            erased.insert(prefix.prefix_length, hash, prefix.before_ms);
+        }
+        Some(erased)
     }
 
     /// Returns bytes that differ between sets that cover different records.
@@ -241,17 +227,11 @@ impl Erased {
         let entries = self.0.values().flatten();
         entries.flat_map(|(hash, ms)| hash.0.into_iter().chain(ms.to_be_bytes())).collect()
     }
-}
 
-impl FromIterator<ErasedPrefix> for Erased {
-    /// Keeps the latest time of a prefix that appears twice.
-    fn from_iter<I: IntoIterator<Item = ErasedPrefix>>(prefixes: I) -> Erased {
-        let mut erased = Erased::default();
-        for ErasedPrefix { length, hash, before_ms } in prefixes {
-            let latest = erased.0.entry(length).or_default().entry(hash).or_default();
-            *latest = before_ms.max(*latest);
-        }
-        erased
+    /// Adds a prefix. Of two erasures of one prefix, the later one counts.
+    fn insert(&mut self, length: u32, hash: Sha256, before_ms: u64) {
+        let latest = self.0.entry(length).or_default().entry(hash).or_default();
+        *latest = before_ms.max(*latest);
     }
 }
 
@@ -307,11 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_give_an_equal_set_and_the_latest_time_of_each_counts() {
+    fn encoded_prefixes_give_an_equal_set_and_the_latest_time_of_each_counts() {
         let earlier = erased("source", "users", 5, 500_000);
         let later = erased("source", "users", 5, TAKEN_MS);
-        assert_eq!(Erased::from_proto(&earlier.to_proto()).as_ref(), Some(&earlier));
+        let both = [later.to_proto(), earlier.to_proto()].concat();
+        assert_eq!(Erased::from_proto(&earlier.to_proto()), Some(earlier));
+        assert_eq!(Erased::from_proto(&both), Some(later));
         assert_eq!(Erased::from_proto(&[v1::ErasedPrefix::default()]), None);
-        assert_eq!(later.prefixes().chain(earlier.prefixes()).collect::<Erased>(), later);
     }
 }
