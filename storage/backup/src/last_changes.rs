@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes};
 use coracle_proto::credentials::Sha256;
 
 use crate::data::Record;
+use crate::delta::Change;
 use crate::scratch::Scratch;
 
 /// One for each value of an [`Id`]'s first byte.
@@ -23,7 +24,7 @@ const PARTITIONS: usize = 256;
 const PAGE_ENTRIES: usize = 128;
 
 /// Size of an encoded [`Entry`].
-const ENTRY_BYTES: usize = ID_BYTES + 8 + 8 + 4;
+const ENTRY_BYTES: usize = ID_BYTES + 8 + 8 + 4 + 1;
 
 /// Bytes before a record's key: the keyspace, the expiry and the key's length.
 const HEADER_BYTES: usize = 4 + 8 + 4;
@@ -41,8 +42,9 @@ pub struct Entry {
     version: u64,
     /// Where its record begins in the file.
     offset: u64,
-    /// The record's size; 0 for a deletion.
+    /// The record's size. That of a deletion has no value.
     size: u32,
+    is_deletion: bool,
 }
 
 /// Collects changes in any order.
@@ -63,7 +65,7 @@ pub struct LastChanges {
     file: Scratch,
     /// The first id of each page of the index, and its place. Ascending.
     pages: Vec<(Id, Range<u64>)>,
-    /// For each page, the bytes of its keys and values.
+    /// For each page, the bytes of the keys and values that it writes.
     page_bytes: Vec<u64>,
     /// The keyspaces that were deleted since the base: the name and last moment of each.
     pub deleted: Vec<(String, u64)>,
@@ -76,20 +78,20 @@ impl Collector {
         Ok(Collector { file, size: 0, partitions: vec![Partition::default(); PARTITIONS] })
     }
 
-    /// Adds a change. A deletion uses only the record's keyspace, key and version.
+    /// Adds a change. A deletion ignores the record's value.
     pub fn push(&mut self, record: &Record, is_deletion: bool) -> io::Result<()> {
         let offset = self.size;
+        self.append(&record.keyspace.to_be_bytes())?;
+        self.append(&record.expires_at_ms.to_be_bytes())?;
+        self.append(&(record.key.len() as u32).to_be_bytes())?;
+        self.append(&record.key)?;
         if !is_deletion {
-            self.append(&record.keyspace.to_be_bytes())?;
-            self.append(&record.expires_at_ms.to_be_bytes())?;
-            self.append(&(record.key.len() as u32).to_be_bytes())?;
-            self.append(&record.key)?;
             self.append(&record.value)?;
         }
         let (id, size) = (id_of(record.keyspace, &record.key), (self.size - offset) as u32);
         let index = usize::from(id[0]);
         let pending = &mut self.partitions[index].pending;
-        pending.push(Entry { id, version: record.version, offset, size });
+        pending.push(Entry { id, version: record.version, offset, size, is_deletion });
         if pending.len() == PAGE_ENTRIES {
             let page = encode(&std::mem::take(pending));
             let place = self.append(&page)?;
@@ -116,8 +118,9 @@ impl Collector {
             pending.into_iter().for_each(offer);
             for page in last.into_values().collect::<Vec<_>>().chunks(PAGE_ENTRIES) {
                 pages.push((page[0].id, self.append(&encode(page))?));
-                let sizes = page.iter().map(|it| (it.size as usize).saturating_sub(HEADER_BYTES));
-                page_bytes.push(sizes.sum::<usize>() as u64);
+                let puts = page.iter().filter(|it| !it.is_deletion);
+                page_bytes
+                    .push(puts.map(|it| u64::from(it.size) - HEADER_BYTES as u64).sum::<u64>());
             }
         }
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -138,7 +141,7 @@ impl LastChanges {
         self.pages.len()
     }
 
-    /// Returns the bytes of keys and values that some pages name.
+    /// Returns the bytes of keys and values that the changes on some pages write.
     pub fn bytes(&self, pages: Range<usize>) -> u64 {
         self.page_bytes[pages].iter().sum()
     }
@@ -162,20 +165,28 @@ impl LastChanges {
 
     /// Reads the record that a change wrote; `None` for a deletion.
     pub fn record(&self, entry: Entry) -> io::Result<Option<Record>> {
-        if entry.is_deletion() {
-            return Ok(None);
-        }
+        if entry.is_deletion { Ok(None) } else { self.stored(entry).map(Some) }
+    }
+
+    /// Reads a change, which may be a deletion.
+    pub fn change(&self, entry: Entry) -> io::Result<Change> {
+        let Record { keyspace, key, value, version, expires_at_ms } = self.stored(entry)?;
+        let value = (!entry.is_deletion).then_some(value);
+        Ok(Change { keyspace, key, value, version, expires_at_ms })
+    }
+
+    fn stored(&self, entry: Entry) -> io::Result<Record> {
         let mut bytes = read(&self.file, &(entry.offset..entry.offset + u64::from(entry.size)))?;
         let (keyspace, expires_at_ms, length) = (bytes.get_u32(), bytes.get_u64(), bytes.get_u32());
         let key = bytes.split_to(length as usize);
-        Ok(Some(Record { keyspace, key, value: bytes, version: entry.version, expires_at_ms }))
+        Ok(Record { keyspace, key, value: bytes, version: entry.version, expires_at_ms })
     }
 }
 
 impl Entry {
     /// Returns whether the change deleted its key.
     pub fn is_deletion(self) -> bool {
-        self.size == 0
+        self.is_deletion
     }
 }
 
@@ -193,6 +204,7 @@ fn encode(entries: &[Entry]) -> Vec<u8> {
         page.put_u64(entry.version);
         page.put_u64(entry.offset);
         page.put_u32(entry.size);
+        page.put_u8(u8::from(entry.is_deletion));
     }
     page
 }
@@ -205,7 +217,7 @@ fn read_page(file: &Scratch, place: &Range<u64>) -> io::Result<Vec<Entry>> {
         let mut id = [0; ID_BYTES];
         rest.copy_to_slice(&mut id);
         let (version, offset, size) = (rest.get_u64(), rest.get_u64(), rest.get_u32());
-        entries.push(Entry { id, version, offset, size });
+        entries.push(Entry { id, version, offset, size, is_deletion: rest.get_u8() != 0 });
     }
     Ok(entries)
 }
@@ -249,6 +261,10 @@ mod tests {
             assert_eq!(found(2, number), Some(Some(record(2, number, 1))));
             assert_eq!((found(3, number), found(1, KEYS + number)), (None, None));
         }
+        let deletion = last.change(last.find(1, b"2").unwrap().unwrap()).unwrap();
+        assert_eq!((&deletion.key[..], deletion.value, deletion.version), (&b"2"[..], None, 3));
+        let put = last.change(last.find(1, b"1").unwrap().unwrap()).unwrap();
+        assert_eq!(put.value, Some(Bytes::from("3")));
         let entries: usize = (0..last.pages()).map(|page| last.page(page).unwrap().len()).sum();
         assert_eq!(entries as u64, 2 * KEYS);
     }
