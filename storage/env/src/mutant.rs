@@ -287,6 +287,8 @@ mutants! {
     ProbeIgnoresLinks = "probe-ignores-links",
     /// A recovery skips the uncommitted entries of a survivor's log.
     SkipsSurvivorTail = "skips-survivor-tail",
+    /// A restore repeats a failed load at a new version.
+    RetryTakesNewVersion = "retry-takes-new-version",
 }
 
 impl Mutant {

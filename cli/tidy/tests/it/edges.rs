@@ -53,7 +53,15 @@ const EDGES: &Edges = &[
     ("node", &["bridge"]),
     (
         "cli-commands",
-        &["backup", "client", "proto", "server-base", "server-diagnosis", "server-security"],
+        &[
+            "backup",
+            "client",
+            "proto",
+            "server-base",
+            "server-diagnosis",
+            "server-security",
+            "storage-env",
+        ],
     ),
     ("cli-console", &["cli-commands", "client", "proto"]),
     (
