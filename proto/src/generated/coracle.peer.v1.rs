@@ -254,7 +254,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28"
+        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -347,6 +347,10 @@ pub mod cluster_command {
         /// Asks the receiver for the spans of a log entry. The sender ignores the response.
         #[prost(message, tag = "28")]
         TracedEntry(super::TracedEntry),
+        /// Asks the receiver to write a part of a delta, from active version 6 on. The response is a
+        /// PartWritten.
+        #[prost(message, tag = "30")]
+        WritePart(super::WritePart),
     }
 }
 /// A committed log entry that holds a sampled write.
@@ -560,6 +564,80 @@ pub struct UploadStatus {
     /// Id of the key that encrypts the files; empty if they are not encrypted.
     #[prost(string, tag = "11")]
     pub key_id: ::prost::alloc::string::String,
+}
+/// A part of a delta: the changes of some arcs, which the receiver puts into change files under a
+/// new tag. The files mean nothing until the controller lists them in a delta.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WritePart {
+    /// The backup's URL, including its name.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The series' folder below it.
+    #[prost(string, tag = "2")]
+    pub series: ::prost::alloc::string::String,
+    /// The version after which the delta begins.
+    #[prost(uint64, tag = "3")]
+    pub from: u64,
+    /// The version at which it ends, which every shard has fixed or passed.
+    #[prost(uint64, tag = "4")]
+    pub to: u64,
+    /// The arcs, which overlap no others of the delta.
+    #[prost(message, repeated, tag = "5")]
+    pub arcs: ::prost::alloc::vec::Vec<PartArc>,
+    /// Id of the key with which the receiver must encrypt; empty if it must have none.
+    #[prost(string, tag = "6")]
+    pub key_id: ::prost::alloc::string::String,
+    /// An object that the receiver must find, which shows that a folder is mounted; empty for none.
+    #[prost(string, tag = "7")]
+    pub must_find: ::prost::alloc::string::String,
+    /// Bytes of keys and values at which a file ends, unless it is full earlier.
+    #[prost(uint64, tag = "8")]
+    pub file_bytes: u64,
+    /// Size of a delta beyond which it must end earlier. The receiver stops once the part has it.
+    #[prost(uint64, tag = "9")]
+    pub delta_bytes_max: u64,
+    /// If the part has no change, the version up to which to search for the next one; 0 for no search.
+    #[prost(uint64, tag = "10")]
+    pub search_upto: u64,
+    /// Time in milliseconds after which the sender gives up, and so does the receiver.
+    #[prost(uint64, tag = "11")]
+    pub timeout_ms: u64,
+}
+/// The keys of one keyspace in one arc of a WritePart.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartArc {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// First position.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// Only changes above this version.
+    #[prost(uint64, tag = "4")]
+    pub after: u64,
+}
+/// See WritePart. It holds no key and no value.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartWritten {
+    /// The entries of its files for the delta, in order, each as JSON.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub files: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Size of its changes, counted like delta_bytes_max.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The versions of changes at equal distances in bytes. If they show that delta_bytes_max is
+    /// exceeded, the part is incomplete.
+    #[prost(uint64, repeated, tag = "3")]
+    pub samples: ::prost::alloc::vec::Vec<u64>,
+    /// The keyspaces of which a shard has dropped changes. The files may hold others of them.
+    #[prost(uint32, repeated, tag = "4")]
+    pub gone: ::prost::alloc::vec::Vec<u32>,
+    /// After a search, the version up to which the arcs have no change; otherwise 0.
+    #[prost(uint64, tag = "5")]
+    pub quiet_upto: u64,
 }
 /// Record "backups" of the system keyspace.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1603,6 +1681,9 @@ pub struct ChangesRequest {
     /// The sender's timeout in milliseconds.
     #[prost(uint64, tag = "9")]
     pub timeout_ms: u64,
+    /// Only changes up to this version; 0 for no limit. Releases before 0.6.0 ignore it.
+    #[prost(uint64, tag = "10")]
+    pub upto: u64,
 }
 /// See ChangesRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

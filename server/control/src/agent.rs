@@ -25,7 +25,7 @@ use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::backup::ChangeFeed;
+use crate::backup::{ChangeFeed, PartServer};
 use crate::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use crate::node_backup::{Hasher, Uploader};
 use crate::parts::ControlParts;
@@ -51,6 +51,7 @@ pub(crate) struct Agent {
     access: Arc<Access>,
     uploader: Arc<Uploader>,
     hasher: Hasher,
+    part_server: PartServer,
     pub(crate) reporter: Reporter,
     pub(crate) publisher: Arc<Publisher>,
     /// The records of the local meta replica, sent in each round once their map is cached.
@@ -76,6 +77,7 @@ impl Agent {
             access: parts.access.clone(),
             uploader: parts.uploader.clone(),
             hasher: parts.uploader.hasher(),
+            part_server: PartServer::new(parts.uploader.clone(), parts.exec.clone()),
             reporter: Reporter::new(parts, loads),
             publisher: Arc::new(Publisher::new(parts)),
             local_records: watch::Sender::new(None),

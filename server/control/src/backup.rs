@@ -7,19 +7,26 @@
 //! 3. `rounds` lets the nodes upload, and records each complete arc.
 //! 4. `finish` writes the manifest, which makes the base restorable, and prunes older bases.
 //!
-//! A continuous backup also has a `chain` of deltas. `deltas` writes them, each from a `piece` of
-//! the change `feed`, and `holds` makes the shards keep the changes until then.
+//! A continuous backup also has a `chain` of deltas. `holds` makes the shards keep the changes,
+//! until `deltas` has written them:
+//!
+//! 1. `span` chooses the delta's end, and `writers` divides its arcs among the nodes.
+//! 2. `parts` lets each write its `part`: it reads its `places` in the change `feed`, into files.
+//! 3. The controller puts the delta, which lists those files.
 //!
 //! A recovery moves each backup to a new `series`. `successor` marks the old one, and stops the
 //! backups of a cluster that finds a marker in its own. `rival` stops those of a copy.
 //!
-//! `settings`, `jobs`, `series`, `plan`, `attempt`, `chain` and `health` decide in pure functions.
-//! Every write names its attempt and has no effect once that has ended, so the next controller
-//! continues from the records alone.
+//! `settings`, `jobs`, `series`, `plan`, `attempt`, `chain`, `span`, `writers` and `health` decide
+//! in pure functions. Every write names its attempt and has no effect once that has ended, so the
+//! next controller continues from the records alone.
 
 mod chain;
 mod feed;
-mod piece;
+mod span;
+mod places;
+mod part;
+mod writers;
 mod record;
 mod state;
 mod settings;
@@ -37,6 +44,7 @@ mod holds;
 mod begin;
 mod finish;
 mod rival;
+mod parts;
 mod deltas;
 mod successor;
 mod promotion;
@@ -48,6 +56,7 @@ mod testing;
 mod tests;
 
 pub use feed::{ChangeFeed, FeedPlace, KeyspaceArc};
+pub(crate) use part::PartServer;
 pub(crate) use record::Backups;
 pub(crate) use series::Loss;
 pub use state::BackupControl;

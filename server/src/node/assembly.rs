@@ -252,6 +252,7 @@ fn start_uploader(
         allow: config.backup.allow.clone(),
         keys: ctx.backup_keys.clone(),
         rate: config.backup.rate,
+        small_deltas: config.test.small_deltas,
         compare_rate: pace(ctx).compare_rate,
         forget_after: config.storage.forget_after,
         disk_space: Arc::new(move || gossip.space()),

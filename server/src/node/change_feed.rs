@@ -22,7 +22,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time to read one page. It outlasts an election.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lets the controller read changes, and lets the node hold those that no delta has yet.
+/// Lets the node read changes for deltas, and hold those that no delta has yet.
 pub(super) fn connect(
     control: &Arc<ControlPlane>,
     peers: &Arc<FeedPeers>,
@@ -60,13 +60,14 @@ impl ChangeFeed for LocalFeed {
     fn changes(
         &self,
         place: FeedPlace,
-        reach: u64,
+        upto: u64,
+        keys_only: bool,
     ) -> BoxFuture<'static, Result<ChangesResponse, Fault>> {
         let peers = self.peers.upgrade();
         async move {
             let (peers, ctx) =
                 (peers.ok_or_else(stopping)?, RequestContext::internal(PAGE_TIMEOUT));
-            let attempt = || read_page(&peers, &place, reach, &ctx);
+            let attempt = || read_page(&peers, &place, upto, keys_only, &ctx);
             retry_stale_routes(peers.router(), &ctx, attempt).await
         }
         .boxed()
@@ -141,7 +142,8 @@ fn changed_keyspaces(
 async fn read_page(
     peers: &FeedPeers,
     place: &FeedPlace,
-    reach: u64,
+    upto: u64,
+    keys_only: bool,
     ctx: &RequestContext,
 ) -> Result<ChangesResponse, Fault> {
     let KeyspaceArc { keyspace, start, end } = place.arc;
@@ -150,7 +152,9 @@ async fn read_page(
         keyspace,
         cursor: Some(ShardCursor { shard, start, end, after: place.after }),
         after_key: place.after_key.clone(),
-        reach,
+        keys_only,
+        reach: upto,
+        upto,
         ..Default::default()
     };
     peers.changes(request, ctx.deadline).await

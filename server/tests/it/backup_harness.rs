@@ -159,6 +159,7 @@ impl BackupCluster {
             allow: vec![BucketUrl::parse("s3://bucket/prod").unwrap()],
             keys,
             rate: 1 << 40,
+            small_deltas: false,
             compare_rate: 1 << 40,
             forget_after: Duration::from_secs(86_400),
             disk_space: Arc::new(move || *space.lock()),

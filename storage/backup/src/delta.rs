@@ -5,6 +5,7 @@
 
 mod chain;
 mod change;
+mod file;
 mod read;
 mod timeline;
 mod upkeep;
@@ -24,13 +25,14 @@ use crate::manifest::{FILE_BYTES_MAX, JSON_BYTES_MAX, ObjectRef, json, read_json
 use crate::object::{Kind, Reader, damaged};
 
 pub use chain::Chain;
+pub(crate) use change::ChangeReader;
 pub use change::{Change, ChangeWriter, encode};
-pub use read::{Batch, Changes, Selection, Size};
+pub use read::{Batch, Changes, Deltas, Selection, Size};
 pub use timeline::{Gap, Span, Timeline};
 pub use write::{DeltaWriter, NewDelta};
 
 /// Encoded changes that are worth keeping in the delta itself, which saves a put. A writer stores
-/// more in files. It is no hard limit: a delta may hold this much from each of many nodes.
+/// more in files. Readers do not enforce it.
 pub const INLINE_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum size of a delta without its files, both stored and decoded. It bounds a reader's memory.
@@ -122,7 +124,7 @@ pub struct Delta {
     pub begins: bool,
     /// The object that holds its [`State`]. Many deltas share one.
     pub state: ObjectRef,
-    /// The files with its other changes.
+    /// The files with its other changes. A key's changes ascend through them, and then `inline`.
     pub files: Vec<ChangeFile>,
     /// The changes that it holds itself.
     pub inline: Vec<Change>,

@@ -39,6 +39,10 @@ impl Agent {
             Kind::AccessUpdate(update) => self.handle_access_update(update).await.map(encoded),
             Kind::UploadUpdate(update) => Ok(encoded(self.uploader.update(update))),
             Kind::CheckBucket(check) => self.uploader.check(check).await.map(encoded),
+            Kind::WritePart(part) => match self.feed() {
+                Ok(feed) => self.part_server.serve(&**feed, part).await.map(encoded),
+                Err(fault) => Err(fault.message),
+            },
             Kind::BackupCall(peer::BackupCall { kind: Some(Call::RenewHolds(map)), .. }) => {
                 return respond(self.renew_holds(map).await.map(encoded), leader);
             }

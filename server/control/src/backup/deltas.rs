@@ -1,19 +1,16 @@
-//! Writes the deltas of a continuous backup. A round fixes a version, reads the changes between the
-//! cursor and that version, and puts them. Only then does it record the new cursor.
+//! Writes the deltas of a continuous backup. A round fixes a version and chooses the delta's end.
+//! Its parts put the changes up to there into files. After all of them, the controller puts the
+//! delta, and only then records the new cursor.
 //!
-//! While the bucket is away, the controller keeps one delta in memory and reads nothing more. The
-//! shards hold the rest. A deposed controller's delta is true too, and readers skip the overlap.
+//! While the bucket is away, the round waits and reads nothing more. The shards hold the rest. A
+//! deposed controller's delta is true too, and readers skip the overlap.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use coracle_backup::delta::{
-    self, ChangeWriter, DeltaName, DeltaWriter, INLINE_BYTES_MAX, Logged, NewDelta, Series, State,
-};
-use coracle_backup::{Bucket, Error, Keys, layout};
-use coracle_proto::peer::DeltaChain;
+use coracle_backup::delta::{DeltaName, DeltaWriter, Logged, NewDelta, Series, State};
+use coracle_backup::{Bucket, Error, layout};
+use coracle_proto::peer::{DeltaChain, PartArc, WritePart};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1;
@@ -22,17 +19,18 @@ use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::drop_deleted;
 use coracle_storage_env::Mutant;
 use prost::Message;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain;
-use super::feed::{ChangeFeed, KeyspaceArc};
+use super::feed::KeyspaceArc;
 use super::jobs::same_backup;
-use super::piece::Piece;
+use super::part::{RETRY_PAUSE, Written, discard, unusable};
+use super::parts::{Failures, Parts};
 use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
 use super::rival::{self, Cursors, LOOK_WAIT};
 use super::settings::holds_user_data;
+use super::span::{Forecast, Sizes};
 use super::state::BackupControl;
 use crate::members::members;
 
@@ -43,10 +41,6 @@ const SHARD_INTERVAL: Duration = Duration::from_millis(40);
 /// Time for which rounds are skipped while nothing changes, since fixing a version costs each quiet
 /// shard a log entry. Beyond it, an empty delta shows that the backup is current.
 const IDLE_MAX: Duration = Duration::from_secs(20);
-/// Pause after a failed round or put.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Longest time that a delta with changes covers. A backlog is cut into several.
-const SPAN_MS_MAX: u64 = 60_000;
 /// Interval between looks at what others have done to the series. Each costs five calls.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a new writer waits to see whether another continues a delta that the record
@@ -63,6 +57,16 @@ struct Destination {
     cursors: Cursors,
     /// When the series last showed no other writer; `None` at first, and while it shows one.
     looked_at: Option<Instant>,
+    forecast: Forecast,
+    failures: Failures,
+}
+
+impl Destination {
+    /// Returns an object that shows whether a folder is mounted, if there is one.
+    fn sign_of_mount(&self, entry: &Entry) -> Option<String> {
+        let manifest = || layout::manifest(&layout::base(&self.series, entry.base_version()));
+        (entry.complete.is_some() && self.bucket.url().is_folder()).then(manifest)
+    }
 }
 
 /// How a round ended.
@@ -78,9 +82,6 @@ enum Round {
     Backlog,
 }
 
-/// The files of a delta that are not in the bucket yet, by name.
-type Files = Vec<(String, Bytes)>;
-
 impl BackupControl {
     /// Writes deltas until it is dropped. Returns only if it cannot begin.
     pub(super) async fn write_deltas(&self, entry: &Entry) -> Result<(), Fault> {
@@ -89,8 +90,16 @@ impl BackupControl {
         let bucket = bucket.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
         let series = entry.series(map.cluster_id());
         let writer = DeltaWriter::new(Series::new(bucket.clone(), &series, self.uploader.keys()));
-        let cursors = Cursors::default();
-        let mut to = Destination { bucket, series, writer, state: None, cursors, looked_at: None };
+        let mut to = Destination {
+            bucket,
+            series,
+            writer,
+            state: None,
+            cursors: Cursors::default(),
+            looked_at: None,
+            forecast: Forecast::FIRST,
+            failures: Failures::default(),
+        };
         let mut idle_until = Instant::now();
         loop {
             let began = Instant::now();
@@ -141,29 +150,25 @@ impl BackupControl {
         }
         self.check_destination(entry, to).await?;
         self.look_at_series(entry, to).await?;
-        let (from, feed) = (entry.chain.cursor, self.started_feed()?);
+        let from = entry.chain.cursor;
         let fixed = self.started_data_plane()?.fix_version(Vec::new(), from + 1).await?.version;
         let (mut next, selection, all) = self.follow_keyspaces(entry, fixed).await?;
-        let after = chain::read_after(&next);
-        let arcs = feed.changed(after.keys().copied().collect(), from).await?;
-        let piece = read_piece(&**feed, arcs, &after, (from, fixed), self.uploader.salt()).await?;
+        let (name, written) = self.write_changes(entry, to, &mut next, fixed).await?;
         // Only now, since a recovery may have replaced a shard while it was read.
         if !Mutant::RecoveryKeepsSeries.enabled() && self.leave_series_after_loss(entry).await? {
+            discard(&*to.bucket, &written.files).await;
             return Ok(Round::Skipped);
         }
-        for id in &piece.gone {
-            tracing::warn!(backup = entry.settings.name, keyspace = id, "deltas have a gap");
-            chain::open_gap(&mut next, *id, fixed, entry.base_version());
-        }
-        let name = DeltaName { from, to: piece.to };
-        let round = match piece.changes.is_empty() {
-            _ if piece.to < fixed => Round::Backlog,
-            true => Round::Empty,
-            false => Round::Written,
+        // The parts may have taken long.
+        self.look_at_series(entry, to).await?;
+        let round = match written.tally.bytes {
+            _ if name.to < fixed => Round::Backlog,
+            0 => Round::Empty,
+            _ => Round::Written,
         };
         let state = self.delta_state(&next, selection, &all, name.to).await?;
-        let delta = NewDelta { name, begins: from == next.began, state, ..NewDelta::default() };
-        let (delta, files) = self.encode_delta(delta, piece, &to.series).await?;
+        let (inline, files) = (written.inline.into(), written.files);
+        let delta = NewDelta { name, begins: from == next.began, state, inline, files };
         if Mutant::RecordsCursorEarly.enabled() {
             let record = |backups: &mut Backups| {
                 if let Some(entry) = same_backup(backups, entry) {
@@ -172,7 +177,8 @@ impl BackupControl {
             };
             self.change_backups(record).await?;
         }
-        let stored_bytes = self.put_delta(entry, to, &delta, files).await?;
+        let put = self.put_delta(entry, to, &delta).await;
+        let stored_bytes = put.inspect_err(|_| to.forecast.shorten(name))?;
         to.state = Some(delta.state);
         let record = |backups: &mut Backups| {
             if let Some(entry) = same_backup(backups, entry) {
@@ -181,6 +187,60 @@ impl BackupControl {
         };
         self.change_backups(record).await?;
         Ok(round)
+    }
+
+    /// Chooses the end of the next delta, and has its parts written. Opens a gap in `next` for each
+    /// keyspace whose changes a shard has dropped.
+    async fn write_changes(
+        &self,
+        entry: &Entry,
+        to: &mut Destination,
+        next: &mut DeltaChain,
+        fixed: u64,
+    ) -> Result<(DeltaName, Written), Fault> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let sizes = Sizes::of(map.active_version(), self.uploader.has_small_deltas());
+        let (from, random) = (next.cursor, self.uploader.salt()[0]);
+        let logged = chain::read_after(next).into_keys().collect();
+        let arcs = self.started_feed()?.changed(logged, from).await?;
+        let mut name = DeltaName { from, to: to.forecast.end((from, fixed), &sizes, random) };
+        let mut expected_bytes = to.forecast.bytes(name);
+        let (bucket, failures) = (&*to.bucket, &to.failures);
+        let parts = Parts { control: self, entry, bucket, failures, sizes };
+        let written = loop {
+            let whole = WritePart {
+                url: entry.job.url.clone(),
+                series: to.series.clone(),
+                from,
+                to: name.to,
+                arcs: part_arcs(&arcs, next),
+                key_id: self.uploader.keys().first_id().unwrap_or_default(),
+                must_find: to.sign_of_mount(entry).unwrap_or_default(),
+                file_bytes: sizes.file,
+                delta_bytes_max: sizes.delta_max,
+                search_upto: fixed,
+                timeout_ms: 0,
+            };
+            let written = parts.write(whole, expected_bytes).await;
+            let written = written.inspect_err(|_| to.forecast.shorten(name))?;
+            if let Some(end) = written.tally.earlier_end(random) {
+                (name.to, expected_bytes) = (end, sizes.delta);
+            } else if written.gone.is_empty() {
+                break written;
+            }
+            for id in &written.gone {
+                tracing::warn!(backup = entry.settings.name, keyspace = id, "deltas have a gap");
+                chain::open_gap(next, *id, fixed, entry.base_version());
+            }
+            discard(bucket, &written.files).await;
+        };
+        // A delta without changes goes on up to the next one, however long the cluster was asleep.
+        name.to = match written.quiet_upto {
+            quiet_upto if quiet_upto == fixed => fixed,
+            quiet_upto => name.to.max(quiet_upto.saturating_sub(random.into())),
+        };
+        to.forecast = Forecast::after(name, &written.tally);
+        Ok((name, written))
     }
 
     /// Refuses a series that another cluster writes, and replaces a base that is gone.
@@ -263,12 +323,8 @@ impl BackupControl {
 
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.
     async fn check_destination(&self, entry: &Entry, to: &Destination) -> Result<(), Fault> {
-        let unusable = |why: String| Fault::new(Reason::BucketUnusable, why);
         self.check_key(entry).map_err(unusable)?;
-        if entry.complete.is_none() || !to.bucket.url().is_folder() {
-            return Ok(());
-        }
-        let manifest = layout::manifest(&layout::base(&to.series, entry.base_version()));
+        let Some(manifest) = to.sign_of_mount(entry) else { return Ok(()) };
         match to.bucket.size(&manifest).await {
             Ok(Some(_)) => Ok(()),
             Ok(None) => Err(unusable(format!(
@@ -320,43 +376,17 @@ impl BackupControl {
         })
     }
 
-    /// Adds the changes to a delta, on another thread: compressing would delay the control loops.
-    async fn encode_delta(
-        &self,
-        delta: NewDelta,
-        piece: Piece,
-        series: &str,
-    ) -> Result<(NewDelta, Files), Fault> {
-        let (uploader, series) = (self.uploader.clone(), series.to_owned());
-        let (sender, receiver) = oneshot::channel();
-        self.exec.blocking(Box::new(move || {
-            let salt = || uploader.salt();
-            let _ = sender.send(add_changes(delta, piece, &series, &uploader.keys(), salt));
-        }));
-        receiver.await.map_err(|_| Fault::new(Reason::Draining, "the node stops"))
-    }
-
-    /// Puts the files and then the delta, with the same bytes until the bucket has them. Returns
-    /// their size.
+    /// Puts a delta, with the same bytes until the bucket has it. Returns its size with its files.
     async fn put_delta(
         &self,
         entry: &Entry,
         to: &mut Destination,
         delta: &NewDelta,
-        mut files: Files,
     ) -> Result<u64, Fault> {
         let salt = self.uploader.salt();
         loop {
-            let put = match files.last() {
-                Some((name, bytes)) => to.bucket.put(name, bytes.clone()).await.map(|()| None),
-                None => to.writer.put(delta, salt).await.map(Some),
-            };
-            let error = match put {
-                Ok(Some(stored_bytes)) => return Ok(stored_bytes),
-                Ok(None) => {
-                    files.pop();
-                    continue;
-                }
+            let error = match to.writer.put(delta, salt).await {
+                Ok(stored_bytes) => return Ok(stored_bytes),
                 Err(error) => error,
             };
             let why = format!("the controller cannot write a delta: {error}");
@@ -373,27 +403,13 @@ impl BackupControl {
     }
 }
 
-/// Reads the changes of the delta that begins at `from`. One without changes goes on up to the next
-/// change, or to the `fixed` version, however long the cluster was idle or asleep.
-async fn read_piece(
-    feed: &dyn ChangeFeed,
-    arcs: Vec<KeyspaceArc>,
-    after: &BTreeMap<u32, u64>,
-    (from, fixed): (u64, u64),
-    salt: [u8; 32],
-) -> Result<Piece, Fault> {
-    // The end is random, so that a repeated round rarely writes a name a second time.
-    let early = u64::from(salt[0]);
-    let end = from + HybridTime::at_ms(SPAN_MS_MAX).0 - early;
-    let mut piece = Piece::read(feed, arcs.clone(), after, fixed.min(end)).await?;
-    if piece.to == end && piece.changes.is_empty() && piece.gone.is_empty() {
-        let rest = Piece::read(feed, arcs, after, fixed).await?;
-        if rest.gone.is_empty() {
-            let next = rest.changes.iter().map(|(_, change)| change.version).min();
-            piece.to = end.max(next.map_or(rest.to, |version| version - 1 - early));
-        }
-    }
-    Ok(piece)
+/// Adds to each arc the version above which the chain needs its changes.
+fn part_arcs(arcs: &[KeyspaceArc], chain: &DeltaChain) -> Vec<PartArc> {
+    let after = chain::read_after(chain);
+    let with_version = |&KeyspaceArc { keyspace, start, end }: &KeyspaceArc| {
+        Some(PartArc { keyspace, start, end, after: *after.get(&keyspace)? })
+    };
+    arcs.iter().filter_map(with_version).collect()
 }
 
 /// Returns the time within which the writer of `delta` adds another. It keeps its pace, unless the
@@ -409,42 +425,6 @@ fn sequel_wait(delta: DeltaName, is_idle: bool, now_ms: u64) -> Duration {
 fn interval(map: &ShardMap) -> Duration {
     let per_node = map.shards().len() / members(map).len().max(1);
     INTERVAL.max(SHARD_INTERVAL * per_node as u32)
-}
-
-/// Stores a few changes in the delta itself, and more in files.
-fn add_changes(
-    mut delta: NewDelta,
-    piece: Piece,
-    series: &str,
-    keys: &Keys,
-    salt: impl Fn() -> [u8; 32],
-) -> (NewDelta, Files) {
-    let changes: Vec<delta::Change> = piece.changes.into_iter().map(to_stored).collect();
-    if changes.iter().map(delta::Change::bytes).sum::<u64>() <= INLINE_BYTES_MAX as u64 {
-        let mut inline = Vec::new();
-        changes.iter().for_each(|change| delta::encode(change, &mut inline));
-        return (NewDelta { inline: inline.into(), ..delta }, Vec::new());
-    }
-    let (DeltaName { from, to }, random) = (delta.name, salt());
-    let tag = u64::from_le_bytes(std::array::from_fn(|at| random[at]));
-    let (mut changes, mut files) = (changes.into_iter().peekable(), Files::new());
-    while changes.peek().is_some() {
-        let name = layout::change_file(series, from, to, tag, files.len() as u32);
-        let mut writer = ChangeWriter::new(name.clone(), keys, salt());
-        while let Some(change) = changes.next_if(|_| !writer.is_full()) {
-            writer.push(&change);
-        }
-        let (bytes, file) = writer.finish();
-        files.push((name, bytes));
-        delta.files.push(file);
-    }
-    (delta, files)
-}
-
-fn to_stored((keyspace, change): (u32, v1::Change)) -> delta::Change {
-    let v1::Change { key, version, entry, .. } = change;
-    let expires_at_ms = entry.as_ref().map_or(0, |entry| entry.expires_at_ms);
-    delta::Change { keyspace, key, value: entry.map(|entry| entry.value), version, expires_at_ms }
 }
 
 #[cfg(test)]

@@ -15,12 +15,14 @@ pub trait ChangeFeed: Send + Sync + 'static {
         after: u64,
     ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>>;
 
-    /// Reads the page that follows `place`. The last one reaches the fixed version `reach`. Fails
-    /// with `VERSION_GONE` if the shard lacks changes.
+    /// Reads the page that follows `place`. The last one reaches `upto`, which is at most a fixed
+    /// version. Only a leader of release 0.5.0 goes beyond it. Fails with `VERSION_GONE` if the
+    /// shard lacks changes.
     fn changes(
         &self,
         place: FeedPlace,
-        reach: u64,
+        upto: u64,
+        keys_only: bool,
     ) -> BoxFuture<'static, Result<peer::ChangesResponse, Fault>>;
 
     /// Updates the holds of the shards that this node leads, without waiting for their next round.

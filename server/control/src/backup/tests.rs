@@ -4,6 +4,7 @@
 
 mod cluster;
 mod continuous;
+mod parts;
 mod rivals;
 mod series;
 

@@ -188,6 +188,7 @@ fn start_uploader(host: Arc<Host>, exec: Arc<dyn Exec>, metrics: Arc<Metrics>) -
         allow: Vec::new(),
         keys: Keys::default(),
         rate: 1 << 20,
+        small_deltas: false,
         compare_rate: 1 << 20,
         forget_after: Duration::from_secs(3_600),
         disk_space: Arc::new(|| None),

@@ -50,6 +50,8 @@ pub struct UploaderParts {
     pub keys: Keys,
     /// `backup.rate`, in bytes per second.
     pub rate: u64,
+    /// `test.small_deltas`.
+    pub small_deltas: bool,
     /// `storage.compare_rate`, in bytes per second.
     pub compare_rate: u64,
     /// `storage.forget_after`.
@@ -94,7 +96,7 @@ impl Env {
         }
     }
 
-    /// Opens a URL that `backup.allow` covers. No other code of a node opens a bucket.
+    /// Opens a URL that `backup.allow` covers. No other code of a node opens one to write.
     pub(super) fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, String> {
         let url = BucketUrl::parse(url).map_err(|error| error.to_string())?;
         if !self.parts.allow.iter().any(|allowed| allowed.covers(&url)) {

@@ -30,7 +30,7 @@ const PROBE_BYTES_MAX: u64 = 4_096;
 /// URL, version and shard.
 type UploadId = (String, u64, u64);
 
-/// The node's side of base backups, and its only way to a bucket. Idle without uploads.
+/// The node's side of base backups, and its only way to write to a bucket. Idle without uploads.
 pub struct Uploader {
     env: Arc<Env>,
     state: Mutex<State>,
@@ -172,6 +172,11 @@ impl Uploader {
     /// Returns the keys of `backup.keys`.
     pub fn keys(&self) -> Keys {
         self.env.parts.keys.clone()
+    }
+
+    /// Returns the setting `test.small_deltas`.
+    pub(crate) fn has_small_deltas(&self) -> bool {
+        self.env.parts.small_deltas
     }
 
     /// Returns a directory with a checkpoint of an upload or a comparison, or one that cannot be

@@ -110,6 +110,7 @@ impl Leader {
             keys_only: request.keys_only,
             with_before: request.with_before,
             fixed: *fixed.borrow(),
+            upto: (request.upto != 0).then_some(request.upto),
         };
         let read = move |view: &ReadView| {
             read_changes(view, &query, &|keyspace: u32, key: &[u8]| position(&map, keyspace, key))

@@ -68,6 +68,8 @@ async fn any_node_reads_the_same_changes_despite_lost_responses() {
     let page = read(&nodes.two, request.clone()).await.unwrap();
     assert_eq!(versions(&page), [first, second]);
     assert!(page.upto >= second && !page.more);
+    let early = read(&nodes.one, ChangesRequest { upto: first, ..request.clone() }).await.unwrap();
+    assert_eq!((versions(&early), early.upto, early.more), (vec![first], first, false));
     let change = v1::Change::decode(&page.changes[1][..]).unwrap();
     assert_eq!(change.key, key_on(3));
     assert_eq!([change.before.unwrap().value, change.entry.unwrap().value], ["a", "b"]);

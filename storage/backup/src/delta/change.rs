@@ -11,9 +11,8 @@ use crate::keys::Keys;
 use crate::manifest::ObjectRef;
 use crate::object::{BLOCK_BYTES, Kind, Reader, Writer, damaged};
 
-/// A write or deletion of one key. A delta holds changes in any order, and may repeat one: a key's
-/// change with the highest version counts. Key and value share memory with neighbouring changes:
-/// copy them to keep a few of many.
+/// A write or deletion of one key. A delta orders only the changes of the same key, and may repeat
+/// one. Key and value share memory with neighbouring changes: copy them to keep a few of many.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// The keyspace's id.
@@ -134,6 +133,11 @@ impl ChangeWriter {
             || self.changes >= FULL_RECORDS
     }
 
+    /// Returns the bytes of its keys and values.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Returns whether the file has no change.
     pub fn is_empty(&self) -> bool {
         self.changes == 0
@@ -150,7 +154,7 @@ impl ChangeWriter {
 }
 
 /// Decodes a change file one block at a time.
-pub(super) struct ChangeReader {
+pub(crate) struct ChangeReader {
     reader: Reader,
     name: DeltaName,
     /// The changes and bytes that the delta lists.
@@ -159,12 +163,12 @@ pub(super) struct ChangeReader {
 }
 
 impl ChangeReader {
-    pub(super) fn new(reader: Reader, file: &ChangeFile, name: DeltaName) -> ChangeReader {
+    pub(crate) fn new(reader: Reader, file: &ChangeFile, name: DeltaName) -> ChangeReader {
         ChangeReader { reader, name, listed: (file.changes, file.bytes), read: (0, 0) }
     }
 
     /// Returns the changes of the next block, or `None` after the last.
-    pub(super) fn next_block(&mut self) -> Result<Option<Vec<Change>>, Error> {
+    pub(crate) fn next_block(&mut self) -> Result<Option<Vec<Change>>, Error> {
         let Some(block) = self.reader.next_block()? else {
             if self.read == self.listed {
                 return Ok(None);

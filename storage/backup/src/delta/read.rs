@@ -64,7 +64,7 @@ impl Size {
 /// Some changes of one delta: a block of a file, or those that the delta holds itself.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The changes, in any order; possibly none. All are newer than those of earlier deltas.
+    /// The changes, possibly none. All are newer than those of earlier deltas.
     pub changes: Vec<Change>,
     /// Every change up to this version is in this batch or an earlier one. It rises with the last
     /// batch of each delta, and no change so far is then above it.
@@ -85,8 +85,8 @@ pub struct Changes {
     file: Option<ChangeReader>,
 }
 
-/// The deltas of a chain with their states, checked against a selection.
-struct Deltas {
+/// The deltas of a chain with their states, checked against a selection. It reads no change file.
+pub struct Deltas {
     series: Series,
     selection: Option<Selection>,
     opened: BoxStream<'static, Result<Delta, Error>>,
@@ -105,6 +105,12 @@ impl Series {
             files: Vec::new().into_iter(),
             file: None,
         }
+    }
+
+    /// Opens the deltas of a chain one by one. They may overlap, and reach beyond the chain. With a
+    /// selection, a gap in one of its keyspaces is [`Error::Invalid`].
+    pub fn deltas(&self, chain: &Chain, selection: Option<Selection>) -> Deltas {
+        Deltas::new(self, chain, selection)
     }
 
     /// Finds what would stop [`Series::changes`], except damage within a file: it reads the deltas
@@ -170,7 +176,8 @@ impl Deltas {
         Deltas { series: series.clone(), selection, opened: series.open_all(links), state: None }
     }
 
-    async fn next(&mut self) -> Result<Option<(Delta, Arc<State>)>, Error> {
+    /// Returns the next delta and its state, or `None` after the last.
+    pub async fn next(&mut self) -> Result<Option<(Delta, Arc<State>)>, Error> {
         let Some(delta) = self.opened.try_next().await? else { return Ok(None) };
         if let Some((object, state)) = &self.state
             && *object == delta.state

@@ -271,6 +271,27 @@ async fn pruning_keeps_every_moment_from_the_oldest_base_of_the_period() {
 }
 
 #[tokio::test]
+async fn pruning_takes_abandoned_files_but_not_those_of_an_unfinished_delta() {
+    let mut backup = Fixture::new(Keys::default());
+    let file = |from, to| {
+        let name = layout::change_file(&backup.series.folder, at(from), at(to), 9, 0);
+        backup.store.insert(&backup.series.url(&name), vec![0]);
+        backup.series.url(&name)
+    };
+    let (abandoned, unfinished) = (file(0, 7), file(20, 30));
+    backup.write(0, 10).await;
+    backup.write(10, 20).await;
+    for _ in 0..2 {
+        backup.series.remove_up_to(at(8_000)).await.unwrap();
+        assert_eq!(backup.series.newest().await, Ok(None));
+        assert!(backup.store.object(&abandoned).is_none());
+        assert!(backup.store.object(&unfinished).is_some());
+    }
+    backup.series.remove_up_to(at(26 * 3_600)).await.unwrap();
+    assert!(backup.store.objects().is_empty(), "no backlog is that long");
+}
+
+#[tokio::test]
 async fn a_delta_that_readers_would_refuse_is_not_written() {
     let mut backup = Fixture::new(Keys::default());
     let (name, mut inline) = (DeltaName { from: 5, to: 9 }, Vec::new());

@@ -3,10 +3,15 @@
 use futures_util::StreamExt;
 
 use super::{ChangeFile, Delta, DeltaName, Series, Size};
+use crate::catalog::COUNTER_BITS;
 use crate::error::Error;
 use crate::layout;
 use crate::prune::{delete_all, empty_folder};
 use crate::verify::Report;
+
+/// How far a delta that is being written can lie behind a base: the 24 hours for which shards hold
+/// changes and one more, as versions. Beyond it, files without a delta count as abandoned.
+const BACKLOG_MAX: u64 = (25 * 3_600_000) << COUNTER_BITS;
 
 impl Series {
     /// Reads every delta with changes above `after` and up to `up_to`, with its state and files.
@@ -88,7 +93,13 @@ impl Series {
     /// Deletes the deltas that end at or below `version`, oldest first, with their files, those of
     /// failed attempts, and the states of earlier hours. It reads no object. After an interruption,
     /// call it again.
+    ///
+    /// In a backlog, even a delta below `version` may be unfinished. This stops at its files.
     pub async fn remove_up_to(&self, version: u64) -> Result<(), Error> {
+        // The newest delta's end may be unrecorded, so that the writer goes on from its beginning.
+        let newest = self.newest().await?.unwrap_or_default();
+        let may_be_unfinished =
+            |to: u64| to > newest.from && to != newest.to && version - to < BACKLOG_MAX;
         let last_hour = layout::delta_hour(&self.folder, version);
         let last_minute = layout::delta_minute(&self.folder, version);
         for hour in self.hours_of(0, version).await? {
@@ -102,8 +113,14 @@ impl Series {
                     .map(|(last, _)| format!("{minute}/{last}"))
                     .filter(|name| layout::parse_delta_end(name).is_some_and(|to| to <= version))
                     .partition(|name| layout::parse_delta(name).is_some());
+                let (unfinished, files): (Vec<String>, Vec<String>) = files
+                    .into_iter()
+                    .partition(|name| layout::parse_delta_end(name).is_some_and(may_be_unfinished));
                 delete_all(&*self.bucket, deltas).await?;
                 delete_all(&*self.bucket, files).await?;
+                if !unfinished.is_empty() {
+                    return Ok(());
+                }
             }
             if hour < last_hour {
                 empty_folder(&*self.bucket, &hour).await?;

@@ -63,7 +63,14 @@ pub(super) struct Nodes {
     pub(super) key_id: Mutex<String>,
     /// Number of versions fixed.
     pub(super) fixes: AtomicU64,
+    /// The setting `test.small_deltas` of the next controller.
+    pub(super) small_deltas: AtomicBool,
+    /// Without it, n2 and n3 refuse all parts.
+    pub(super) write_part: Mutex<Option<WritePart>>,
 }
+
+/// Writes a part of a delta on a node, or refuses it.
+type WritePart = Box<dyn Fn(&Nodes, u64, &peer::WritePart) -> Option<peer::PartWritten> + Send>;
 
 impl Nodes {
     fn write(&self, node: u64, url: &str, name: &str, bytes: Bytes) {
@@ -120,6 +127,12 @@ impl ScriptedPeers for Nodes {
     const NODES: u64 = 3;
 
     fn answer(&self, node: u64, command: Kind) -> Answered {
+        if let Kind::WritePart(part) = &command {
+            let written = self.write_part.lock().as_ref().and_then(|write| write(self, node, part));
+            let error = if written.is_some() { "" } else { "refused" }.to_owned();
+            let body = written.unwrap_or_default().encode_to_vec().into();
+            return Ok(peer::CommandDone { body, error, ..Default::default() });
+        }
         let body = self.reply_body(node, command).into();
         Ok(peer::CommandDone { body, ..Default::default() })
     }
@@ -184,6 +197,7 @@ fn new_plane(
         allow: [ALLOWED, FOLDER].map(|url| BucketUrl::parse(url).expect("a URL")).to_vec(),
         keys: Keys::default(),
         rate: 1 << 20,
+        small_deltas: nodes.small_deltas.load(Ordering::SeqCst),
         compare_rate: 1 << 20,
         forget_after: Duration::from_secs(3_600),
         disk_space: Arc::new(|| None),

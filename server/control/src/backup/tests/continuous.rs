@@ -1,6 +1,6 @@
 //! Tests continuous backups against a scripted change feed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -21,13 +21,12 @@ use tokio::time::Instant;
 
 use super::cluster::{ALLOWED, Nodes, next_controller, start};
 use super::{backup, complete, create, run_until, single};
-use crate::backup::piece::{BYTES_MAX, Piece};
 use crate::backup::record::Backups;
 use crate::backup::testing::keyspace;
 use crate::fake_cluster::Leader;
 use crate::{ChangeFeed, FeedPlace, KeyspaceArc};
 
-const USERS: u32 = 2;
+pub(super) const USERS: u32 = 2;
 /// Where the feed's only shard turns out to be split.
 const SPLIT: u64 = 1 << 63;
 const RING: KeyspaceArc = KeyspaceArc { keyspace: USERS, start: 0, end: 0 };
@@ -36,7 +35,7 @@ const RING: KeyspaceArc = KeyspaceArc { keyspace: USERS, start: 0, end: 0 };
 #[derive(Default)]
 pub(super) struct Feed {
     /// By ascending version.
-    log: Mutex<Vec<v1::Change>>,
+    pub(super) log: Mutex<Vec<v1::Change>>,
     /// The GC threshold.
     oldest: AtomicU64,
     has_holds: AtomicBool,
@@ -65,6 +64,7 @@ impl ChangeFeed for Feed {
         &self,
         place: FeedPlace,
         reach: u64,
+        _: bool,
     ) -> BoxFuture<'static, Result<peer::ChangesResponse, Fault>> {
         if place.after < self.oldest.load(SeqCst) {
             return ready(Err(Fault::new(Reason::VersionGone, "gone"))).boxed();
@@ -123,6 +123,30 @@ pub(super) fn soon() -> u64 {
     HybridTime::at_ms(WallClock.now_ms() + 5).0
 }
 
+/// Deletes all deltas, and lets the chain begin at an earlier version.
+pub(super) async fn rewind(controller: &Leader, nodes: &Nodes, began: u64) {
+    nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
+        nodes.buckets.remove(name);
+    });
+    let rewind = |backups: &mut Backups| {
+        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
+        (chain.began, chain.cursor) = (began, began);
+        chain.keyspaces.iter_mut().for_each(|keyspace| keyspace.since = began);
+    };
+    controller.backup.change_backups(rewind).await.unwrap();
+}
+
+/// Returns a change of the feed as a delta holds it.
+pub(super) fn stored(change: &v1::Change) -> Change {
+    Change {
+        keyspace: USERS,
+        key: change.key.clone(),
+        value: change.entry.as_ref().map(|entry| entry.value.clone()),
+        version: change.version,
+        expires_at_ms: if change.entry.is_some() { 7 } else { 0 },
+    }
+}
+
 async fn series(nodes: &Nodes) -> Series {
     let bucket = nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join("main")).unwrap();
     Series::all(&bucket, &Keys::default()).await.unwrap().remove(0)
@@ -139,13 +163,6 @@ pub(super) async fn check_chain(controller: &Leader, nodes: &Nodes, feed: &Feed)
         found.extend(batch.changes);
     }
     found.sort_by_key(|change| change.version);
-    let stored = |change: &v1::Change| Change {
-        keyspace: USERS,
-        key: change.key.clone(),
-        value: change.entry.as_ref().map(|entry| entry.value.clone()),
-        version: change.version,
-        expires_at_ms: if change.entry.is_some() { 7 } else { 0 },
-    };
     let written: Vec<Change> = feed.log.lock().iter().map(stored).collect();
     assert!(found == written, "{} changes were written, {} found", written.len(), found.len());
     chain.links.len()
@@ -180,17 +197,9 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
 #[tokio::test]
 async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
     let (controller, nodes, feed) = backed_up().await;
-    nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
-        nodes.buckets.remove(name);
-    });
     let (now, seconds) = (soon(), |count: u64| HybridTime::at_ms(count * 1_000).0);
     let began = now - seconds(150);
-    let rewind = |backups: &mut Backups| {
-        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
-        (chain.began, chain.cursor) = (began, began);
-        chain.keyspaces.iter_mut().for_each(|keyspace| keyspace.since = began);
-    };
-    controller.backup.change_backups(rewind).await.unwrap();
+    rewind(&controller, &nodes, began).await;
     (1..10).for_each(|step| feed.write(began + seconds(step * 10), Some("value".into())));
     let idle_from = Mutex::new(None);
     let has_idled = async || {
@@ -209,17 +218,9 @@ async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
 #[tokio::test]
 async fn one_delta_covers_a_long_sleep() {
     let (controller, nodes, feed) = backed_up().await;
-    nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
-        nodes.buckets.remove(name);
-    });
     let now = soon();
     let began = now - HybridTime::at_ms(10 * 3_600_000).0;
-    let rewind = |backups: &mut Backups| {
-        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
-        (chain.began, chain.cursor) = (began, began);
-        chain.keyspaces.iter_mut().for_each(|keyspace| keyspace.since = began);
-    };
-    controller.backup.change_backups(rewind).await.unwrap();
+    rewind(&controller, &nodes, began).await;
     feed.write(began + 1, Some("before".into()));
     feed.write(now - HybridTime::at_ms(1_000).0, Some("after".into()));
     run_until(&controller, async || chain(&controller).await.cursor >= now).await;
@@ -301,15 +302,4 @@ async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request
     let end = v1::EndBackupRequest { name: "second".to_owned() };
     controller.backup.end_backup(end).await.unwrap();
     assert_eq!(controller.plane.backup_cursor().await.unwrap(), None, "the holds end");
-}
-
-#[tokio::test]
-async fn a_piece_within_its_memory_has_every_change_up_to_its_end() {
-    let (feed, value) = (Feed::default(), Bytes::from(vec![0; 1 << 20]));
-    (1..=40).for_each(|version| feed.write(version, Some(value.clone())));
-    let piece = Piece::read(&feed, vec![RING], &BTreeMap::from([(USERS, 0)]), 99).await.unwrap();
-    let mut versions: Vec<u64> = piece.changes.iter().map(|(_, change)| change.version).collect();
-    versions.sort_unstable();
-    assert!((1..=BYTES_MAX >> 20).contains(&versions.len()), "{versions:?}");
-    assert_eq!(versions, (1..=piece.to).collect::<Vec<_>>());
 }

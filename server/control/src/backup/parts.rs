@@ -1,0 +1,171 @@
+//! Runs the parts of one delta, on the controller and on other nodes, and collects their files.
+//!
+//! A part that fails, or that another node does not finish in time, is repeated once under a new
+//! tag. Only the answer of one attempt counts, so a late writer merely leaves files behind.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_backup::Bucket;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{self, PartArc, WritePart};
+use coracle_proto::reason::Fault;
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::{NodeId, ShardMap};
+use coracle_server_planner::record_set::RecordsError;
+use coracle_storage_env::Mutant;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::part::{NODE_PARTS_MAX, PartWriter, Written, discard, unusable};
+use super::record::Entry;
+use super::span::Sizes;
+use super::state::BackupControl;
+use super::writers::{Part, Writers};
+
+/// Time for another node's part, enough for one of the expected size at 1 MiB/s. Beyond it, the part
+/// is repeated. The controller's own parts have no limit, so they outwait an outage of the bucket.
+const PART_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a node gets no parts after one has failed there.
+const AVOID_TIME: Duration = Duration::from_secs(60);
+
+/// When a part last failed on each node.
+pub(super) type Failures = Mutex<BTreeMap<NodeId, Instant>>;
+
+/// The parts of one delta.
+pub(super) struct Parts<'a> {
+    pub(super) control: &'a BackupControl,
+    pub(super) entry: &'a Entry,
+    pub(super) bucket: &'a dyn Bucket,
+    pub(super) failures: &'a Failures,
+    pub(super) sizes: Sizes,
+}
+
+impl Parts<'_> {
+    /// Writes `whole`, which has all arcs, in as many parts as its expected size calls for. Unless
+    /// the result is too large, it has every change, apart from those of keyspaces that are gone.
+    pub(super) async fn write(
+        &self,
+        mut whole: WritePart,
+        expected_bytes: u64,
+    ) -> Result<Written, Fault> {
+        let map = self.control.map.current().ok_or(RecordsError::NoMap)?;
+        let writers = self.writers(&map)?;
+        let with_leader = |arc: PartArc| (map.locate(Position(arc.start)).leader, arc);
+        let arcs = std::mem::take(&mut whole.arcs).into_iter().map(with_leader).collect();
+        let parts = writers.divide(arcs, expected_bytes.div_ceil(self.sizes.part));
+        let is_sole = parts.len() == 1;
+        if !is_sole {
+            whole.search_upto = 0;
+        }
+        let (cores, mut running) = (Semaphore::new(NODE_PARTS_MAX), FuturesUnordered::new());
+        for Part { node, arcs } in parts {
+            let part = WritePart { arcs, ..whole.clone() };
+            running.push(self.write_part(part, (node, &writers), is_sole, &cores));
+        }
+        let mut all = Written::default();
+        while let Some(result) = running.next().await {
+            match result {
+                Ok(written) => all.add(written),
+                Err(fault) => {
+                    drop(running);
+                    discard(self.bucket, &all.files).await;
+                    return Err(fault);
+                }
+            }
+            let skips_last = running.len() == 1 && Mutant::DeltaPrecedesLastPart.enabled();
+            if all.tally.is_too_large() || skips_last {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    fn writers(&self, map: &ShardMap) -> Result<Writers, RecordsError> {
+        let (_, controller) = self.control.identity_store.identity().ok_or(RecordsError::NoMap)?;
+        let reachable = self.control.reachable_members(map).into_iter().map(NodeId);
+        let mut failures = self.failures.lock();
+        failures.retain(|_, failed_at| failed_at.elapsed() < AVOID_TIME);
+        let healthy: Vec<NodeId> = reachable.filter(|it| !failures.contains_key(it)).collect();
+        Ok(Writers::choose(controller, &healthy, map.active_version()))
+    }
+
+    /// Writes a part on `node`, or else on its substitute.
+    async fn write_part(
+        &self,
+        part: WritePart,
+        (node, writers): (NodeId, &Writers),
+        is_sole: bool,
+        cores: &Semaphore,
+    ) -> Result<Written, Fault> {
+        if is_sole && writers.may_inline {
+            // If it fails, the next round repeats it.
+            return self.write_here(&part, Some(self.sizes.inline_max)).await;
+        }
+        let fault = match self.write_on(node, &part, cores).await {
+            Ok(written) => return Ok(written),
+            Err(fault) => fault,
+        };
+        if self.failures.lock().insert(node, Instant::now()).is_none() {
+            let (backup, why) = (&self.entry.settings.name, fault.message);
+            tracing::warn!(backup, node = node.0, why, "a part of a delta failed, and is repeated");
+        }
+        self.write_on(writers.substitute(node), &part, cores).await
+    }
+
+    async fn write_on(
+        &self,
+        node: NodeId,
+        part: &WritePart,
+        cores: &Semaphore,
+    ) -> Result<Written, Fault> {
+        if self.control.identity_store.is_local(node) {
+            let _core = cores.acquire().await.expect("the semaphore is never closed");
+            return self.write_here(part, None).await;
+        }
+        let written = self.write_there(node, part).await;
+        written.map_err(|why| unusable(format!("n{} did not write its part: {why}", node.0)))
+    }
+
+    async fn write_here(
+        &self,
+        part: &WritePart,
+        inline_bytes_max: Option<u64>,
+    ) -> Result<Written, Fault> {
+        let writer = PartWriter {
+            part,
+            inline_bytes_max,
+            feed: &**self.control.started_feed()?,
+            bucket: self.bucket,
+            uploader: &self.control.uploader,
+            exec: &*self.control.exec,
+            name: "the controller",
+            on_wait: &|why| self.control.note_delta_error(self.entry, why),
+        };
+        writer.write().await
+    }
+
+    async fn write_there(&self, node: NodeId, part: &WritePart) -> Result<Written, String> {
+        let part = WritePart { timeout_ms: PART_TIMEOUT.as_millis() as u64, ..part.clone() };
+        let answer: peer::PartWritten =
+            self.control.nodes.ask(node, Kind::WritePart(part), PART_TIMEOUT).await?;
+        let written = Written::from_proto(answer).map_err(|error| error.to_string())?;
+        if !self.bucket.url().is_folder() {
+            return Ok(written);
+        }
+        // The node's folder may be a copy, and before the first base it cannot check its mount.
+        for file in &written.files {
+            let (name, size) = (&file.object.name, file.object.size);
+            if self.bucket.size(name).await.map_err(|error| error.to_string())? != Some(size) {
+                return Err(format!(
+                    "the controller does not see {}: mount one shared file system there on all \
+                     nodes",
+                    self.bucket.url().object(name)
+                ));
+            }
+        }
+        Ok(written)
+    }
+}
