@@ -21,6 +21,10 @@ pub const SHARD_COMMITS: u32 = 5;
 pub const ROUNDS: u32 = 6;
 /// Adds the write with a note, and its result, with which a queue's leader hands out tasks.
 pub const QUEUE_CALLS: u32 = 6;
+/// Adds the log entry with which a restore imports records, and loads on the nodes.
+pub const RESTORE_IMPORTS: u32 = 6;
+/// Adds deltas of up to 1 GiB, whose parts any node may write.
+pub const DELTA_PARTS: u32 = 6;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = ROUNDS;
 

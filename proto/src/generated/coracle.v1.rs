@@ -860,10 +860,17 @@ pub struct ImportArcRequest {
     /// As in ImportRequest.
     #[prost(message, repeated, tag = "7")]
     pub records: ::prost::alloc::vec::Vec<ImportRecord>,
+    /// As in ImportRequest.
+    #[prost(bool, tag = "8")]
+    pub is_restore: bool,
 }
 /// See ImportArcRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ImportArcResponse {}
+pub struct ImportArcResponse {
+    /// As in ImportResponse, for this shard.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
 /// A step of the two-phase commit behind KvService.Commit. For nodes only; clients get NOT_ALLOWED.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepRequest {
@@ -890,7 +897,7 @@ pub struct ImportRecord {
     /// 1 byte to 4 KiB.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The version of the write; not 0.
+    /// The version of the write; not 0. Ignored in a restore.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     /// The value; ignored in a deletion.
@@ -4705,27 +4712,191 @@ pub struct ImportRequest {
     /// The keyspace's id.
     #[prost(uint32, tag = "1")]
     pub keyspace_id: u32,
-    /// The follower's fence, which closes the keyspace.
+    /// The fence of the follower or of the restore's run, which closes the keyspace.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
     /// For a base, its version: no record is newer. For changes, a version below all of them, from
     /// which the follower would start again after a crash. A shard keeps the keyspace's history from
     /// the highest position that it has seen, and may refuse lower ones.
+    ///
+    /// For a restore, the version that all records get. It must be less than an hour old.
     #[prost(uint64, tag = "3")]
     pub position: u64,
     /// Whether the records are part of a base. They then stay out of the change log, whose readers
-    /// get VERSION_GONE below `position`. Send at least one request for each keyspace of a base, even
-    /// without records. A key that the base lacks is deleted by a record at `position`.
+    /// get VERSION_GONE below `position`. Begin each keyspace of a base with a request without
+    /// records. A key that the base lacks is deleted by a record at `position`.
     #[prost(bool, tag = "4")]
     pub is_base: bool,
-    /// At most 65,536, in a request of at most 4 MiB. A key may appear with several versions. A
-    /// request without records gives all shards the position, so that quiet ones discard history too.
+    /// At most 65,536, in a request of at most 4 MiB. A key may appear with several versions. Only
+    /// a request without records goes to all shards. It gives them the position, so that quiet ones
+    /// discard history too.
     #[prost(message, repeated, tag = "5")]
     pub records: ::prost::alloc::vec::Vec<ImportRecord>,
+    /// Whether the records belong to a restore. Their own versions are then ignored, they stay out of
+    /// the change log, and each shard's leader reads them back before it answers. All requests with one
+    /// `position` must agree on a key's record, and one request may name a key only once.
+    ///
+    /// Begin each keyspace with a request without records, whose `position` is ignored. From then on,
+    /// every shard refuses the imports of earlier runs. Use versions above that of its response.
+    #[prost(bool, tag = "6")]
+    pub is_restore: bool,
 }
 /// See ImportService.Import.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ImportResponse {}
+pub struct ImportResponse {
+    /// For a restore's request without records, a present version. No key of the keyspace is newer.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
+/// See ImportService.Load.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadRequest {
+    /// The backup's URL.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The file.
+    #[prost(message, optional, tag = "2")]
+    pub file: ::core::option::Option<LoadFile>,
+    /// The keyspaces to import. Records of others are skipped.
+    #[prost(message, repeated, tag = "3")]
+    pub keyspaces: ::prost::alloc::vec::Vec<LoadKeyspace>,
+    /// Only keys with this prefix are imported.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Unless it is empty, only keys in these arcs of the backup's ring are imported.
+    #[prost(message, repeated, tag = "5")]
+    pub arcs: ::prost::alloc::vec::Vec<LoadArc>,
+    /// Seed of the position hash in the backup, for `arcs`.
+    #[prost(uint64, tag = "6")]
+    pub hash_seed: u64,
+    /// Of a change file, only the changes above this version count.
+    #[prost(uint64, tag = "7")]
+    pub after_version: u64,
+    /// The version of the moment that is restored. Later changes do not count.
+    #[prost(uint64, tag = "8")]
+    pub moment_version: u64,
+    /// For a restore, the version that all records get. With 0, they are part of a standby's base and
+    /// keep their own.
+    #[prost(uint64, tag = "9")]
+    pub version: u64,
+    /// The position of every import.
+    #[prost(uint64, tag = "10")]
+    pub position: u64,
+    /// The cluster's time in milliseconds since 1970, which a repeated request keeps. Records that have
+    /// expired by then are left out, and such changes become deletions. With 0, none has expired.
+    #[prost(uint64, tag = "11")]
+    pub now_ms: u64,
+    /// Whether each record gets, from `now_ms` on, the time to live that it had left at the moment.
+    #[prost(bool, tag = "12")]
+    pub renew_ttl: bool,
+    /// Limit on the bytes of keys and values that this load imports in a second; 0 for none.
+    #[prost(uint64, tag = "13")]
+    pub bytes_per_second: u64,
+    /// Whether the file is only read and checked.
+    #[prost(bool, tag = "14")]
+    pub check_only: bool,
+    /// The ids that restored subscriptions get for their keyspaces; absent if they stay as they are.
+    #[prost(message, optional, tag = "15")]
+    pub renumbering: ::core::option::Option<LoadRenumbering>,
+}
+/// A data file of a base, or a change file of a delta.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadFile {
+    /// Its entry in the file list or in the delta, with name, size and hash, as the backup's JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub entry: ::prost::bytes::Bytes,
+    /// For a change file, the version after which its delta begins.
+    #[prost(uint64, tag = "2")]
+    pub delta_from: u64,
+    /// For a change file, the highest version of its delta; 0 for a data file.
+    #[prost(uint64, tag = "3")]
+    pub delta_to: u64,
+}
+/// A keyspace of a backup, and the one that it fills.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadKeyspace {
+    /// Its id in the backup.
+    #[prost(uint32, tag = "1")]
+    pub source_id: u32,
+    /// Its id in this cluster.
+    #[prost(uint32, tag = "2")]
+    pub target_id: u32,
+    /// The fence that closes it in this cluster.
+    #[prost(uint64, tag = "3")]
+    pub fence: u64,
+    /// Its entity rule.
+    #[prost(message, optional, tag = "4")]
+    pub entity_rule: ::core::option::Option<EntityRule>,
+    /// Records that these cover are left out, and such changes become deletions.
+    #[prost(message, repeated, tag = "5")]
+    pub erased: ::prost::alloc::vec::Vec<ErasedPrefix>,
+}
+/// The keys that an erasure covers in a backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasedPrefix {
+    /// Length of the prefix.
+    #[prost(uint32, tag = "1")]
+    pub prefix_length: u32,
+    /// SHA-256 of the prefix.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix_hash: ::prost::bytes::Bytes,
+    /// It covers the records that were written before this time, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub before_ms: u64,
+}
+/// An arc of the ring that wrote a backup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadArc {
+    /// Its first position.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// The position after its last; 0 for the end of the ring.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+}
+/// Pairs the keyspaces that a backup's subscriptions follow with those of this cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadRenumbering {
+    /// The id of the keyspace `subscriptions` in the backup.
+    #[prost(uint32, tag = "1")]
+    pub subscriptions_id: u32,
+    /// The keyspaces that both have. A subscription of any other fails after the restore.
+    #[prost(message, repeated, tag = "2")]
+    pub keyspaces: ::prost::alloc::vec::Vec<RenumberedKeyspace>,
+}
+/// See LoadRenumbering.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenumberedKeyspace {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id in the backup; 0 if the backup does not tell.
+    #[prost(uint32, tag = "2")]
+    pub source_id: u32,
+    /// Its id in this cluster.
+    #[prost(uint32, tag = "3")]
+    pub target_id: u32,
+}
+/// See ImportService.Load. It counts the selected records, or the last changes of the selected keys,
+/// each in one of the first four fields. It holds no keys. A check counts nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadResponse {
+    /// Those that were imported with a value.
+    #[prost(uint64, tag = "1")]
+    pub records: u64,
+    /// Changes that deleted their key.
+    #[prost(uint64, tag = "2")]
+    pub deletions: u64,
+    /// Those that had expired.
+    #[prost(uint64, tag = "3")]
+    pub expired: u64,
+    /// Those that an erasure covers.
+    #[prost(uint64, tag = "4")]
+    pub erased: u64,
+    /// Bytes of the keys and values that were imported.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+}
 /// Generated client implementations.
 pub mod import_service_client {
     #![allow(
@@ -4737,8 +4908,7 @@ pub mod import_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Writes the records of a backup to a standby, with their own versions and expiry times. It needs
-    /// ADMIN and active version 4.
+    /// Writes the records of a backup to a standby, or to keyspaces that a restore has closed.
     #[derive(Debug, Clone)]
     pub struct ImportServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4822,7 +4992,10 @@ pub mod import_service_client {
         /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
         /// request id: repeating it is harmless, so repeat it after any error that may pass.
         ///
-        /// It fails with NOT_ALLOWED unless the cluster is a standby, with KEYSPACE_CLOSED if the fence is
+        /// A standby's import needs ADMIN on the cluster and active version 4. That of a restore needs a
+        /// primary, ADMIN on the keyspace and active version 6.
+        ///
+        /// It fails with NOT_ALLOWED if the cluster has another role, with KEYSPACE_CLOSED if the fence is
         /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
         pub async fn import(
             &mut self,
@@ -4845,6 +5018,33 @@ pub mod import_service_client {
                 .insert(GrpcMethod::new("coracle.v1.ImportService", "Import"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads one file of a backup on this node, checks it, and imports its records. It needs ADMIN on
+        /// the cluster and active version 6. Repeating the same request is harmless, on any node.
+        ///
+        /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
+        /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
+        /// the file itself. It fails with OVERLOADED while four loads run on the node, and as Import does.
+        pub async fn load(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.ImportService/Load",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.ImportService", "Load"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4863,15 +5063,27 @@ pub mod import_service_server {
         /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
         /// request id: repeating it is harmless, so repeat it after any error that may pass.
         ///
-        /// It fails with NOT_ALLOWED unless the cluster is a standby, with KEYSPACE_CLOSED if the fence is
+        /// A standby's import needs ADMIN on the cluster and active version 4. That of a restore needs a
+        /// primary, ADMIN on the keyspace and active version 6.
+        ///
+        /// It fails with NOT_ALLOWED if the cluster has another role, with KEYSPACE_CLOSED if the fence is
         /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
         async fn import(
             &self,
             request: tonic::Request<super::ImportRequest>,
         ) -> std::result::Result<tonic::Response<super::ImportResponse>, tonic::Status>;
+        /// Reads one file of a backup on this node, checks it, and imports its records. It needs ADMIN on
+        /// the cluster and active version 6. Repeating the same request is harmless, on any node.
+        ///
+        /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
+        /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
+        /// the file itself. It fails with OVERLOADED while four loads run on the node, and as Import does.
+        async fn load(
+            &self,
+            request: tonic::Request<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status>;
     }
-    /// Writes the records of a backup to a standby, with their own versions and expiry times. It needs
-    /// ADMIN and active version 4.
+    /// Writes the records of a backup to a standby, or to keyspaces that a restore has closed.
     #[derive(Debug)]
     pub struct ImportServiceServer<T> {
         inner: Arc<T>,
@@ -4978,6 +5190,50 @@ pub mod import_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ImportSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.ImportService/Load" => {
+                    #[allow(non_camel_case_types)]
+                    struct LoadSvc<T: ImportService>(pub Arc<T>);
+                    impl<
+                        T: ImportService,
+                    > tonic::server::UnaryService<super::LoadRequest> for LoadSvc<T> {
+                        type Response = super::LoadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LoadRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ImportService>::load(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LoadSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
