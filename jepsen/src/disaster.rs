@@ -13,6 +13,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::SimCluster;
+
 /// Time for a cluster without faults to do one step. It includes the retry of a failed base.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -37,6 +39,13 @@ impl Disaster {
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("no variant is hidden");
         value.get_name().to_owned()
+    }
+}
+
+/// Makes the nodes of two seeds in three write tiny change files and parts. None may have booted yet.
+pub(crate) fn shrink_deltas(cluster: &SimCluster, seed: u64) {
+    if !seed.is_multiple_of(3) {
+        (0..cluster.len()).for_each(|at| cluster.set(at, "test.small_deltas", "true".to_owned()));
     }
 }
 

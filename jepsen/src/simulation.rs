@@ -47,7 +47,7 @@ use tokio::task::JoinSet;
 
 use crate::closed_output;
 use crate::disaster::backup::ContinuousBackup;
-use crate::disaster::{Disaster, composed, epilogue, majority};
+use crate::disaster::{Disaster, composed, epilogue, majority, shrink_deltas};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use claims::{CIRCUMSTANCES, CLAIMS};
@@ -147,6 +147,12 @@ impl Run {
         if self.options.params.claims {
             claims::execute(&mut self).await;
             return self.report();
+        }
+        match self.options.params.disaster {
+            // Each large value would make a file, which every check of a moment reads.
+            Some(Disaster::Backup) if self.load.value_bytes > SMALL_VALUE_BYTES_MAX => {}
+            Some(Disaster::Backup | Disaster::Composed) => shrink_deltas(&self.cluster, self.seed),
+            _ => {}
         }
         if self.options.params.disaster == Some(Disaster::Composed) {
             return self.run_composed().await;

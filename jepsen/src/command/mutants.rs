@@ -42,6 +42,10 @@
 //! late answers. Those of `status` and the strict probe need `sim --claims`. `RunKind` gives each
 //! mutant the runs that it needs.
 //!
+//! `retry-takes-new-version` needs a load that fails after a later one with the same key has begun,
+//! and `drops-expired-change` a key whose last change has expired. The restore at the end of
+//! composed disasters has both. `delta-precedes-last-part` needs a seed with tiny files.
+//!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
 //! `pause,cut,loss` detects `skips-read-index` and `forgets-request-ids`; `cut,cut-one-way` detects
@@ -139,13 +143,17 @@ impl RunKind {
                 RunKind { slow: Some(Slowness::LateAnswers), ..ordinary }
             }
             Mutant::KeepsStalledLeader => RunKind { slow: Some(Slowness::HungStore), ..ordinary },
-            Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
+            Mutant::RecordsCursorEarly
+            | Mutant::DropsBackupHold
+            | Mutant::DeltaPrecedesLastPart => {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
             Mutant::RecoveryKeepsSeries
             | Mutant::CopyWritesBackup
             | Mutant::ServesBeforeLooking
-            | Mutant::PromotesUnchecked => {
+            | Mutant::PromotesUnchecked
+            | Mutant::RetryTakesNewVersion
+            | Mutant::DropsExpiredChange => {
                 RunKind { disaster: Some(Disaster::Composed), ..ordinary }
             }
             Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
@@ -182,7 +190,9 @@ fn selected(cmd: &Mutants) -> Vec<Mutant> {
     // These need sequences that the tests of `raft` and `server/request` reach far sooner.
     // `proposes-retries-again` only delays a write: clients and forwarding nodes double their
     // attempts until one outlasts a slow commit. A test of `raft` counts its surplus entries.
-    let others = [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain];
+    // `import-passes-threshold` needs a load that stalls for an hour, as in the model of imports.
+    let others =
+        [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain, Mutant::ImportPassesThreshold];
     let is_scripted = |it: &Mutant| {
         let is_simulated = OF_ONE_ENTRY.contains(it) || OF_ROUNDS.contains(it);
         (Mutant::OF_STEPS.contains(it) && !is_simulated) || others.contains(it)

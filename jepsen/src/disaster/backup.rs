@@ -102,7 +102,7 @@ impl ContinuousBackup {
 }
 
 /// Waits until the backup has a base, and deltas up to `version`.
-async fn await_cursor(client: &Client, version: u64) -> Result<(), String> {
+pub(super) async fn await_cursor(client: &Client, version: u64) -> Result<(), String> {
     let has_reached = |backup: &Backup| {
         let cursor = backup.deltas.as_ref().and_then(|deltas| deltas.cursor);
         backup.complete.is_some() && cursor >= Some(version)

@@ -2,8 +2,8 @@
 //! commands of `coracle`. The run's machines form several clusters, which share the buckets.
 //!
 //! `story` holds the state and the checks that follow every step. `recovery` and `promotion` have
-//! the large steps, and `drills` the last. `writes`, `moments` and `standby` keep what the checks
-//! compare. The rules are:
+//! the large steps, and `drills` and `restore` the last two. `writes`, `moments` and `standby` keep
+//! what the checks compare. The rules are:
 //!
 //! - A moment that was restorable stays restorable, with the same content, until it is pruned.
 //! - Two clusters never both acknowledge writes once the old one could know.
@@ -11,6 +11,7 @@
 //! - The plan of a recovery says so if the backup has writes that the survivor lacks.
 //! - A follower deletes no acknowledged write.
 //! - A copy or a drill leaves the primary and its backup as they are.
+//! - A restore gives exactly the keys of its moment.
 
 mod sites;
 mod writes;
@@ -20,6 +21,7 @@ mod story;
 mod recovery;
 mod drills;
 mod promotion;
+mod restore;
 
 use std::collections::BTreeMap;
 
@@ -31,10 +33,10 @@ use promotion::Promotion;
 use story::Story;
 
 /// The counts that a small sweep must reach.
-pub(crate) const MAIN_EVENTS: [&str; 3] = ["recovery", "return", "moment checked"];
+pub(crate) const MAIN_EVENTS: [&str; 4] = ["recovery", "return", "moment checked", "restore"];
 
 /// The further counts that a large sweep must reach.
-pub(crate) const RARE_EVENTS: [&str; 21] = [
+pub(crate) const RARE_EVENTS: [&str; 26] = [
     "recovery that loses writes",
     "loss announced",
     "second recovery",
@@ -56,6 +58,11 @@ pub(crate) const RARE_EVENTS: [&str; 21] = [
     "copy that serves",
     "recovery drill refused",
     "failover drill refused",
+    "restore by nodes",
+    "restore by the command",
+    "replacing restore",
+    "interrupted restore",
+    "node killed in a restore",
 ];
 
 /// The fewest and the most steps of a seed.
@@ -141,7 +148,8 @@ async fn tell(story: &mut Story<'_>, seed: u64) -> Result<(), String> {
         story.check(settles).await?;
         story.stop_some_former();
     }
-    Box::pin(story.drill(seed)).await
+    Box::pin(story.drill(seed)).await?;
+    Box::pin(story.restore()).await
 }
 
 /// Draws one of the steps that are possible now. Those that need an earlier one weigh more.

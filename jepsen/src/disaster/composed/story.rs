@@ -35,7 +35,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// About the time that a base takes.
-const BASE_TIME: Duration = Duration::from_secs(2);
+pub(super) const BASE_TIME: Duration = Duration::from_secs(2);
 
 /// The state of a run.
 pub(super) struct Story<'a> {
