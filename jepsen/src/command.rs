@@ -157,7 +157,8 @@ pub enum Command {
     /// Real processes: a backup under faults, all disks wiped, and restores against a ledger
     #[command(after_help = "Examples:\n  \
         coracle-jepsen restore       # needs SeaweedFS: weed on the PATH, or --weed\n  \
-        coracle-jepsen restore --quick --bucket folder --dir logs")]
+        coracle-jepsen restore --quick --bucket folder --dir logs\n  \
+        coracle-jepsen restore --size 5120")]
     Restore(backup::RestoreOptions),
     /// Real processes: damages each object of a backup; commands must name it or be right
     Rot(backup::Options),

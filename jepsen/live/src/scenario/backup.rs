@@ -14,6 +14,7 @@ mod retry;
 mod recovery;
 mod repairs;
 mod restore;
+mod exports;
 mod forgery;
 mod rot;
 
@@ -50,6 +51,14 @@ pub struct RestoreOptions {
     /// Binary of SeaweedFS, the S3 server
     #[arg(long, value_name = "FILE", default_value = "weed")]
     pub weed: PathBuf,
+    /// Instead, restore a base of this size and its deltas into six nodes, kill one of them, and
+    /// compare the result with backup export. It needs six times as much disk space
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(16..=1 << 20))]
+    pub size: Option<u64>,
+    /// Like --size, but this binary of the previous release writes the backup, of which random
+    /// moments are restored too. It must also restore a new backup
+    #[arg(long, value_name = "FILE")]
+    pub old: Option<PathBuf>,
     /// The common arguments.
     #[command(flatten)]
     pub common: Options,
@@ -70,7 +79,11 @@ pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
     let Options { servers, dir, .. } = &opts.common;
     in_directory("restore", servers.program.clone(), dir.as_deref(), async |operator| {
         let run = begin(&opts.common, &operator);
-        restore::run(operator, run, weed).await
+        let target = restore::Target::create(&run, weed).await?;
+        match (opts.size, opts.old.as_deref()) {
+            (None, None) => restore::run(operator, run, target).await,
+            (mib, old) => exports::run(operator, run, target, mib, old).await,
+        }
     })
 }
 

@@ -65,6 +65,7 @@ pub(super) const PARTS: &[Part] = &[
     real("restart", "restart --rounds 1"),
     real("security", "security --quick"),
     real("restore", "restore --quick --weed WEED"),
+    real("restore-old", "restore --old OLD --bucket folder"),
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),

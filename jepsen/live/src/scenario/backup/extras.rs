@@ -19,7 +19,7 @@ use crate::testbed::{Testbed, moves};
 pub(super) const KEY_FILE: &str = "backup.key";
 
 /// Time after which a command is killed; several times the slowest restore.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// Deadline for a job to reach a state; longer than all attempts of a backup.
 const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 /// Polling interval.

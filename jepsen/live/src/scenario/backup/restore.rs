@@ -42,12 +42,12 @@ const COPY: &str = "orders-then";
 const DELTAS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The place of the backup.
-struct Target {
+pub(super) struct Target {
     /// `None` for a folder.
     s3: Option<S3>,
     /// The argument of `--to`.
-    to: String,
-    keys: Keys,
+    pub(super) to: String,
+    pub(super) keys: Keys,
 }
 
 /// What the clients know about the backup.
@@ -57,18 +57,22 @@ struct Known {
 }
 
 impl Target {
-    fn variables(&self) -> Vec<(String, String)> {
+    /// Creates the bucket and the key. Without `weed`, the bucket is a folder.
+    pub(super) async fn create(run: &Run, weed: Option<&Path>) -> Result<Target, String> {
+        let (s3, to) = match weed {
+            Some(weed) => (Some(S3::start(weed, &run.dir).await?), format!("s3://{BUCKET}/jepsen")),
+            None => (None, run.create_folder()?),
+        };
+        Ok(Target { s3, to, keys: run.create_key(KEY_FILE)? })
+    }
+
+    pub(super) fn variables(&self) -> Vec<(String, String)> {
         self.s3.as_ref().map(S3::variables).unwrap_or_default()
     }
 }
 
-/// Runs the test and returns whether it passed. Without `weed`, the bucket is a folder.
-pub(super) async fn run(operator: Operator, run: Run, weed: Option<&Path>) -> Result<bool, String> {
-    let (s3, to) = match weed {
-        Some(weed) => (Some(S3::start(weed, &run.dir).await?), format!("s3://{BUCKET}/jepsen")),
-        None => (None, run.create_folder()?),
-    };
-    let target = Target { s3, to, keys: run.create_key(KEY_FILE)? };
+/// Runs the test and returns whether it passed.
+pub(super) async fn run(operator: Operator, run: Run, target: Target) -> Result<bool, String> {
     let setup = Setup {
         nodes: NODES,
         shards: SHARDS,
@@ -102,7 +106,8 @@ async fn steps(testbed: &mut Testbed<Run>, target: &Target) -> Result<(), String
     if let Some(outage) = outage {
         check_outage(testbed, &ledgers.requests(), outage);
     }
-    wait_for_deltas(testbed, ledgers.highest_version()).await?;
+    let gaps = await_deltas(testbed.cluster.client(), ledgers.highest_version()).await?;
+    testbed.check("the deltas reach the last write without a gap", &gaps);
     let (known, url) = (Known { ledgers, version: job.version }, format!("{}/main", target.to));
     let bases = reading::bases(&url, target.variables(), &target.keys).await?;
     let base = bases.last().ok_or("the bucket has no complete base")?;
@@ -126,15 +131,14 @@ async fn steps(testbed: &mut Testbed<Run>, target: &Target) -> Result<(), String
     restore_moments(testbed, known, &location).await
 }
 
-/// Waits until the deltas reach a version, and checks that the faults left no gap.
-async fn wait_for_deltas(testbed: &mut Testbed<Run>, version: u64) -> Result<(), String> {
+/// Waits until the deltas reach a version, and returns their gaps.
+pub(super) async fn await_deltas(client: &Client, version: u64) -> Result<Vec<String>, String> {
     let deadline = Instant::now() + DELTAS_TIMEOUT;
     loop {
-        let listed = testbed.cluster.client().admin().backups().list().await;
+        let listed = client.admin().backups().list().await;
         let deltas = listed.as_ref().ok().and_then(|all| all.first()?.deltas.as_ref());
         if let Some(deltas) = deltas.filter(|it| it.cursor >= Some(version)) {
-            testbed.check("the deltas reach the last write without a gap", &deltas.gaps);
-            return Ok(());
+            return Ok(deltas.gaps.clone());
         }
         if Instant::now() >= deadline {
             return Err(format!("the deltas do not reach version {version}: {listed:?}"));

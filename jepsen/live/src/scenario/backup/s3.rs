@@ -45,7 +45,7 @@ const FLAGS: &[&str] = &[
     "-master.telemetry=false",
     "-master.peers=none",
     "-master.volumeSizeLimitMB=256",
-    "-volume.max=32",
+    "-volume.max=1024",
     "-volume.minFreeSpace=64MiB",
 ];
 
