@@ -308,14 +308,25 @@ fn directories_of_every_release_open_whole_and_take_writes() {
 }
 
 #[test]
-fn backups_of_every_release_restore_whole() {
+fn backups_of_every_release_restore_whole_by_nodes_and_by_the_command() {
     // The first release had no backups.
-    for (release, _) in &RELEASES[1..] {
+    let releases = RELEASES[1..].iter().map(|(release, _)| release);
+    for (release, nodes_read) in releases.flat_map(|it| [(it, false), (it, true)]) {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["backup"];
         let node = Node::start(home.path(), &home.path().join("empty"));
         node.run(&["init", "--nodes", "1", "--shards", "1"]);
-        node.run(&["restore", &home.path().join("backup/main").display().to_string(), "--all"]);
+        // The node may read only its own bucket.
+        let bucket = home.path().join(if nodes_read { "bucket" } else { "elsewhere" });
+        fs::rename(home.path().join("backup"), &bucket).unwrap();
+        let output = node.attempt(&["restore", &format!("{}/main", bucket.display()), "--all"]);
+        let notes = text(&output.stderr);
+        assert!(output.status.success(), "{release}: {notes}");
+        assert_eq!(
+            notes.contains("loads the backup's files itself"),
+            !nodes_read,
+            "{release}: {notes}"
+        );
         node.assert_has(expected, true, release);
         node.stop();
     }

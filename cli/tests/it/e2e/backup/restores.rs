@@ -103,8 +103,8 @@ async fn in_place_changes_only_what_was_asked(site: &Site, users: &Records) {
 
 async fn a_killed_restore_continues(site: &Site, users: &Records) {
     let restore = format!("restore {} -k users --as continued", site.source);
-    // At this rate the restore would take over a minute.
-    let slow = format!("{restore} --rate 1KiB --endpoints {}", site.bench.endpoints());
+    // At this rate the restore takes about 20 s, and the first of its files a quarter of that.
+    let slow = format!("{restore} --rate 4KiB --endpoints {}", site.bench.endpoints());
     let args: Vec<&str> = slow.split(' ').collect();
     let mut slow = Command::from(coracle(site.bench.home.path(), &args));
     let mut slow = slow.stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap();
