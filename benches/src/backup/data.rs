@@ -104,8 +104,22 @@ impl DataSet {
         keyspace: &Keyspace,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        progress(&format!("loading {} keys, {:.0} MiB", self.keys, status::mib(self.bytes())));
-        let (next, mut writers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+        self.load_from(0, keyspace, progress).await
+    }
+
+    /// Writes the records from the number `first` on.
+    pub(super) async fn load_from(
+        self,
+        first: u64,
+        keyspace: &Keyspace,
+        progress: &dyn Fn(&str),
+    ) -> Result<(), Failure> {
+        let keys = self.keys - first;
+        progress(&format!(
+            "loading {keys} keys, {:.0} MiB",
+            status::mib(keys * self.record_bytes())
+        ));
+        let (next, mut writers) = (Arc::new(AtomicU64::new(first)), JoinSet::new());
         for _ in 0..load::fillers(self.value_bytes) {
             let (next, mut binding) = (next.clone(), Binding::Coracle(keyspace.clone()));
             writers.spawn(async move {

@@ -1,4 +1,9 @@
 //! Backs up and restores a tenth of the data and then the whole, to show how time and memory grow.
+//! Each backup is restored twice: its base alone, and with a tenth more keys in its deltas.
+
+use std::time::{Duration, Instant};
+
+use coracle_client::admin::Job;
 
 use super::commands::{Site, newest_job, rate_setting};
 use super::data::DataSet;
@@ -20,8 +25,12 @@ const FACTOR: u64 = 10;
 /// Name of the backup.
 const NAME: &str = "main";
 
+/// Longest wait for the deltas after the last write, and the interval between looks at them.
+const DELTAS_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(200);
+
 const HEADING: [&str; 7] =
-    ["run", "bound by", "MiB", "stored", "seconds", "peak MiB", "MiB written"];
+    ["run", "bound by", "MiB", "base stored", "seconds", "peak MiB", "MiB written"];
 
 /// Runs the benchmark. Fails if a restored record is wrong.
 pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
@@ -29,24 +38,29 @@ pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let tenth = opts.keys.unwrap_or(DataSet::of_size(bytes, opts.value).keys).div_ceil(FACTOR);
     let sets = [tenth, tenth * FACTOR].map(|keys| DataSet { keys, value_bytes: opts.value });
     let option = if opts.keys.is_some() { "--keys" } else { "--growth" };
-    sets[1].check_disk(&opts.run.dir, opts.nodes, option)?;
+    with_deltas(sets[1]).check_disk(&opts.run.dir, opts.nodes, option)?;
     let nodes = opts.run.cluster(opts.nodes, 0)?.with_setting(rate_setting(opts.rate));
     let mut rows = Vec::new();
     for data in sets {
         let site = Site::create(&opts.run.dir, progress)?;
-        let (backup, stored_bytes) = store(&site, &nodes, data).await?;
-        let target = Cluster::start(&site.allow(&nodes)).await?;
-        let restored = restore(&site, &target, data).await?;
-        target.stop().await;
+        let (backup, base) = store(&site, &nodes, data, true).await?;
         let paced_seconds = data.bytes() as f64 / opts.rate as f64 / opts.nodes as f64;
         let upload = UploadLimits { paced_seconds, nodes: opts.nodes };
-        for (name, usage, upload) in [("backup", backup, Some(upload)), ("restore", restored, None)]
-        {
+        let mut runs = vec![("backup", data, backup, Some(upload))];
+        for (name, data, moment) in [
+            ("restore", data, format!("--base={}", base.version)),
+            ("restore with deltas", with_deltas(data), "--at=latest".to_owned()),
+        ] {
+            let target = Cluster::start(&site.allow(&nodes)).await?;
+            runs.push((name, data, restore(&site, &target, data, &[&moment]).await?, None));
+            target.stop().await;
+        }
+        for (name, data, usage, upload) in runs {
             rows.push(vec![
                 name.to_owned(),
                 usage.bound(upload),
                 format!("{:.0}", mib(data.bytes())),
-                format!("{:.0}", mib(stored_bytes)),
+                format!("{:.0}", mib(base.stored_bytes)),
                 format!("{:.1}", usage.seconds),
                 format!("{:.0}", mib(usage.servers.memory_bytes)),
                 format!("{:.0}", mib(usage.servers.written_bytes)),
@@ -56,32 +70,62 @@ pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     opts.run.page.publish("backup", &page::table(&HEADING, 2, &rows))
 }
 
-/// Loads a new cluster, backs it up, and deletes it. Also returns the size of the base.
+/// Returns the data of a base together with those of its deltas.
+fn with_deltas(data: DataSet) -> DataSet {
+    DataSet { keys: data.keys + data.keys / FACTOR, ..data }
+}
+
+/// Loads a new cluster, backs it up, and deletes it. Also returns the job of the base.
 pub(crate) async fn store(
     site: &Site<'_>,
     nodes: &ClusterOptions,
     data: DataSet,
-) -> Result<(Usage, u64), Failure> {
+    has_deltas: bool,
+) -> Result<(Usage, Job), Failure> {
     let source = Cluster::start(&site.allow(nodes)).await?;
     data.load(&source.client().keyspace(KEYSPACE), site.progress).await?;
     site.settle(&source).await;
     (site.progress)("backing up");
-    let backup = site.back_up(&source, NAME, &[]).await?;
-    let stored_bytes = newest_job(&source).await?.stored_bytes;
+    let flags: &[&str] = if has_deltas { &["--continuous"] } else { &[] };
+    let backup = site.back_up(&source, NAME, flags).await?;
+    let base = newest_job(&source).await?;
     (site.progress)(&format!("backed up in {backup}"));
+    if has_deltas {
+        let keyspace = source.client().keyspace(KEYSPACE);
+        with_deltas(data).load_from(data.keys, &keyspace, site.progress).await?;
+        await_deltas(&source).await?;
+    }
     source.stop().await;
-    Ok((backup, stored_bytes))
+    Ok((backup, base))
 }
 
-/// Restores the base of [`store`] into an empty cluster, and checks the data.
+/// Waits until the deltas hold all writes so far.
+async fn await_deltas(source: &Cluster) -> Result<(), Failure> {
+    source.client().put("mark", "").await.map_err(Failure::of("write a mark"))?;
+    let marked = source.client().delete("mark").await.map_err(Failure::of("delete a mark"))?;
+    let (backups, began) = (source.client().admin().backups(), Instant::now());
+    while began.elapsed() < DELTAS_TIMEOUT {
+        let all = backups.list().await.map_err(Failure::of("list the backups"))?;
+        let cursor = all.first().and_then(|backup| backup.deltas.as_ref()?.cursor);
+        if cursor >= Some(marked.version.0) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Err(Failure::new("the deltas do not reach the last write"))
+}
+
+/// Restores the backup of [`store`] into an empty cluster with further `flags`, and checks the data.
 pub(crate) async fn restore(
     site: &Site<'_>,
     target: &Cluster,
     data: DataSet,
+    flags: &[&str],
 ) -> Result<Usage, Failure> {
     site.settle(target).await;
     (site.progress)("restoring");
-    let restore = site.run(target, &["restore", &site.path(NAME), "--all"]).await?;
+    let url = site.path(NAME);
+    let restore = site.run(target, &[&["restore", url.as_str(), "--all"], flags].concat()).await?;
     (site.progress)(&format!("restored in {restore}"));
     data.check(&target.client().keyspace(KEYSPACE), site.progress).await?;
     Ok(restore)

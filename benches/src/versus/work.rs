@@ -161,7 +161,7 @@ impl Work {
                 .map_err(Failure::of("write the records to import")),
             Work::Restore(records) => {
                 let nodes = first.nodes.with_setting(rate_setting(UNPACED_RATE));
-                growth::store(site, &nodes, data_set(records)).await.map(drop)
+                growth::store(site, &nodes, data_set(records), false).await.map(drop)
             }
             _ => Ok(()),
         }
@@ -282,7 +282,10 @@ impl Target {
             }
             Work::Restore(records) => {
                 let cluster = self.running.cluster()?;
-                done.add_command(records, growth::restore(site, cluster, data_set(records)).await?);
+                done.add_command(
+                    records,
+                    growth::restore(site, cluster, data_set(records), &[]).await?,
+                );
                 return Ok(());
             }
         };
