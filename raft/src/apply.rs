@@ -5,8 +5,8 @@
 //! replay after a crash and however entries are batched.
 //!
 //! Operations are evaluated in `evaluate`, delete-ranges in `delete_range`, splits in `reshape`,
-//! merges in `merge`, a standby's imports in `import`, and the steps of batches over several
-//! entities in `transaction`. If those share a shard, `shard_commit` writes them in one step.
+//! merges in `merge`, imports in `import`, and the steps of batches over several entities in
+//! `transaction`. If those share a shard, `shard_commit` writes them in one step.
 //! `round` lets batches on busy entities share their steps.
 //!
 //! # Applying a write
@@ -144,7 +144,9 @@ pub fn apply(
         Command::StartLog => state.start_change_log(),
         Command::Holds { read_at, holds } => state.history.set_holds(read_at, &holds),
         Command::BeginImports => import::begin(state),
-        Command::Import(it) => replies.push(context.reply(import::apply(batch, state, it))),
+        Command::Import(it) => {
+            replies.push(context.reply(import::apply(batch, state, &context, it)?));
+        }
         Command::EndImports => state.history.end_imports(),
         Command::InitDescriptor(descriptor) => {
             state.descriptor.get_or_insert(descriptor);

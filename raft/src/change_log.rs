@@ -55,6 +55,8 @@ pub struct ChangeQuery {
     pub with_before: bool,
     /// A fixed version whose writes the view includes; 0 if there is none.
     pub fixed: u64,
+    /// The highest version that is wanted; `None` for no limit.
+    pub upto: Option<u64>,
 }
 
 /// The ring position of a keyspace's key; `None` if the keyspace is unknown.
@@ -178,10 +180,11 @@ fn read_page(
 ) -> Result<(ChangePage, usize), ChangesError> {
     let arc = held_arc(view, query.arc)?;
     check_readable(view, query)?;
+    let wanted_upto = query.upto.unwrap_or(u64::MAX);
     let mut pager = Pager {
         view,
         query,
-        settled: settled_upto(view),
+        settled: settled_upto(view).min(wanted_upto),
         arc: if Mutant::TellsMissing.enabled() { query.arc } else { arc },
         pending: BTreeMap::new(),
         prefetch: Prefetch::cautious(view.prefetcher.as_ref()),
@@ -199,7 +202,7 @@ fn read_page(
     let cut = cut?;
     let more = cut.is_some();
     let Cut { upto, last_key } = cut.unwrap_or_else(|| {
-        let upto = complete_upto(view, query.after, query.fixed);
+        let upto = complete_upto(view, query.after, query.fixed).min(wanted_upto).max(query.after);
         // A view from before version `after + 1` must not reset the reader's place within it.
         let last_key = if upto == query.after { query.after_key.clone() } else { Bytes::new() };
         Cut { upto, last_key }

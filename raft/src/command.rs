@@ -20,7 +20,7 @@ use encoding::put_len;
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub(crate) use encoding::put_bytes;
 pub use encoding::{DecodeError, FORMAT_VERSION};
-pub use import::{Import, ImportRecord};
+pub use import::{Import, ImportKind, ImportRecord};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};
 pub use transaction::{
@@ -260,7 +260,8 @@ pub enum Command {
     /// Makes the empty group of a standby accept imports, and lowers its GC thresholds for them. Like
     /// the next two, it must not be proposed below the active version `formats::FULLER_RECORDS`.
     BeginImports,
-    /// Writes records with their own versions, and raises the group clock to the highest.
+    /// Writes records with given versions, and raises the group clock to the highest. That of a
+    /// restore needs no `BeginImports`.
     Import(Import),
     /// Refuses all later imports, and releases the GC thresholds.
     EndImports,
@@ -414,6 +415,11 @@ pub(crate) fn needs_own_batch(entry: &[u8]) -> bool {
         entry,
         [FORMAT_VERSION, KIND_SPLIT | KIND_FREEZE | KIND_ABSORB | KIND_BEGIN_IMPORTS, ..]
     )
+}
+
+/// Returns whether an encoded [`TimestampedCommand`] holds an import.
+pub(crate) fn is_import(entry: &[u8]) -> bool {
+    entry.starts_with(&[FORMAT_VERSION, KIND_IMPORT])
 }
 
 /// Returns whether an encoded [`TimestampedCommand`] holds [`Command::BeginImports`].

@@ -1,8 +1,9 @@
-//! Provides the call that fills a standby with the records of a backup.
+//! Provides the calls that fill a standby or a restored keyspace with the records of a backup.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 
 use super::{Admin, Effect};
@@ -21,21 +22,55 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(45);
 
 impl Admin {
-    /// Writes any number of records of one keyspace, and of any shards, to a standby. They are sent
-    /// in calls of 1 MiB, one after another. It is not atomic, and is safe to repeat after any
-    /// error. Not a stable API.
+    /// Writes any number of records of one keyspace, and of any shards. They are sent in calls of
+    /// 1 MiB, one after another. It is not atomic, and is safe to repeat after any error. Not a
+    /// stable API.
     #[doc(hidden)]
     pub async fn import(&self, mut request: v1::ImportRequest) -> Result<(), Error> {
-        let timeout = self.timeout().max(CALL_TIMEOUT_MIN);
         for records in divide(std::mem::take(&mut request.records)) {
-            let part = v1::ImportRequest { records, ..request };
-            let call = |node: Arc<Pipeline>| {
-                let part = part.clone();
-                async move { node.connection().import().import(part).await }
-            };
-            self.call_any_within(timeout, NODE_TIMEOUT, Effect::IdempotentChange, call).await?;
+            self.send_import(v1::ImportRequest { records, ..request }).await?;
         }
         Ok(())
+    }
+
+    /// Makes every shard refuse the imports of a keyspace's earlier restores, and returns a present
+    /// version. No key of the keyspace is newer. Not a stable API.
+    #[doc(hidden)]
+    pub async fn restore_version(&self, keyspace_id: u32, fence: u64) -> Result<u64, Error> {
+        let request =
+            v1::ImportRequest { keyspace_id, fence, is_restore: true, ..Default::default() };
+        Ok(self.send_import(request).await?.version)
+    }
+
+    /// Lets the node at `address` read one file of a backup, and import its records. It makes one
+    /// attempt, and is safe to repeat after any error. Not a stable API.
+    #[doc(hidden)]
+    pub async fn load(
+        &self,
+        address: &str,
+        request: v1::LoadRequest,
+        timeout: Duration,
+    ) -> Result<v1::LoadResponse, Error> {
+        let call = |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().import().load(request).await }
+        };
+        // The call's own timeout would count against the node, although the bucket may be slow.
+        let sent = self.call_node(address, timeout + NODE_TIMEOUT, true, call);
+        tokio::time::timeout(timeout, sent).await.unwrap_or_else(|_| {
+            let message = format!("{address} has not loaded the file in {} s", timeout.as_secs());
+            let fault = Fault::new(Reason::OutcomeUnknown, message).with_outcome(Outcome::Unknown);
+            Err(Error::from_fault(fault, 1, true))
+        })
+    }
+
+    async fn send_import(&self, request: v1::ImportRequest) -> Result<v1::ImportResponse, Error> {
+        let timeout = self.timeout().max(CALL_TIMEOUT_MIN);
+        let call = |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().import().import(request).await }
+        };
+        self.call_any_within(timeout, NODE_TIMEOUT, Effect::IdempotentChange, call).await
     }
 }
 

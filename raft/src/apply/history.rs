@@ -17,8 +17,8 @@
 //! **Imports** keep the GC thresholds of a standby at or below the follower's position. Their
 //! beginning, in an empty group, is the one time that a threshold falls (see `import`).
 //!
-//! **A keyspace's change log** can be off. Readers of the log treat the version of the last write
-//! that may be missing like a GC threshold (`History::unlogged_upto`).
+//! **A keyspace's change log** can be off, and a restore skips it. Readers of the log treat the
+//! version of the last write that may be missing like a GC threshold (`History::unlogged_upto`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub const PIN_MS_MAX: u64 = 600_000;
 pub(crate) const COUNTER_BITS: u32 = 16;
 
 const FORMAT_VERSION: u8 = 1;
-/// The format of the settings once a keyspace's change log has been off.
+/// The format of the settings once a keyspace's change log has been off or skipped.
 const FORMAT_VERSION_WITH_LOG: u8 = 2;
 
 /// The outcome of a pin request.
@@ -153,10 +153,19 @@ impl History {
     }
 
     /// Returns the version up to which a keyspace's changes may be missing because its log was off:
-    /// the group clock while it is off, and 0 if it never was. An imported base counts likewise.
+    /// the group clock while it is off, and 0 if it never was. Imported bases and restores count
+    /// likewise.
     pub fn unlogged_upto(&self, keyspace: u32) -> u64 {
         let log = self.keyspaces.get(&keyspace).map(|retention| retention.log).unwrap_or_default();
         if log.is_off { self.clock } else { log.from.max(self.imported_base(keyspace)) }
+    }
+
+    /// Records that the log of a keyspace with settings lacks changes up to `version`.
+    pub(super) fn skip_log(&mut self, keyspace: u32, version: u64) {
+        if let Some(retention) = Arc::make_mut(&mut self.keyspaces).get_mut(&keyspace) {
+            retention.log.from = retention.log.from.max(version);
+            self.changed = true;
+        }
     }
 
     /// Returns the keyspaces whose log is on.

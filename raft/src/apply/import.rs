@@ -1,9 +1,9 @@
-//! Applies imports, which write another cluster's records with their own versions and expiry times.
+//! Applies imports, which write the records of a backup with given versions and expiry times.
 //!
 //! An import reads no key and stores no result. Each record has one physical key, so a repeated or
 //! late import writes what is there already, or a version that a newer one hides.
 //!
-//! # Why compaction revives nothing
+//! # A standby
 //!
 //! Compaction drops a tombstone at or below the GC threshold T, and assumes that no older version
 //! appears later. An import is refused unless its position P is at least T. Changes lie above P, and
@@ -16,13 +16,27 @@
 //! `BeginImports` is the only entry that lowers T, because a standby's first base is older than its
 //! groups. No key exists yet. The state is flushed before the next entry, which gives compaction the
 //! lower threshold before it can meet an imported key.
+//!
+//! # A restore
+//!
+//! All records of a restore's import have one recent version, which must lie above T. Every
+//! tombstone that could hide one of them therefore still exists. T does not wait.
+//!
+//! The import also names the revision of its keyspace, which every change of the fence raises. Once
+//! the group has another revision, it refuses the imports of that run. A run begins with an import
+//! without records on every shard, and takes its versions from above the replies, so they exceed
+//! whatever earlier runs and clients have written. Each import moves the group clock past its own
+//! version, so later writes hide its records and all their copies.
+//!
+//! The records stay out of the change log, which then counts as complete only above the group clock.
+//! Its readers thus learn of the gap however the keyspace is opened.
 
 use coracle_storage::state::IndexedBatch;
+use coracle_storage_env::Mutant;
 
 use super::group_state::GroupState;
-use super::reply::Outcome;
-use crate::command::descriptor::Descriptor;
-use crate::command::{Import, ImportRecord};
+use super::reply::{ApplyError, EntryContext, Outcome};
+use crate::command::{Import, ImportKind, ImportRecord};
 
 const NOT_IMPORTING: &str = "the shard accepts no imports: its cluster is no standby";
 const ABOVE_BASE: &str = "a base's record has version 0 or is newer than the base";
@@ -37,12 +51,46 @@ pub(super) fn begin(state: &mut GroupState) {
 }
 
 /// Writes an import's records, or nothing if it is refused.
-pub(super) fn apply(batch: &mut IndexedBatch, state: &mut GroupState, import: Import) -> Outcome {
+pub(super) fn apply(
+    batch: &mut IndexedBatch,
+    state: &mut GroupState,
+    context: &EntryContext,
+    import: Import,
+) -> Result<Outcome, ApplyError> {
     if let Some(refusal) = refusal(state, &import) {
-        return refusal;
+        return Ok(refusal);
     }
-    let version = import.highest_version();
-    let Import { keyspace, position, is_base, mut records, .. } = import;
+    let version = match import.is_restore() {
+        true => write_for_restore(batch, state, context, &import)?,
+        false => write_for_standby(batch, state, import),
+    };
+    state.clock = state.clock.max(version);
+    Ok(Outcome::Applied { version, results: Vec::new() })
+}
+
+/// Returns a new version. A replica whose clock has reached it has the records, so the version at
+/// which the keyspace opens tells a stale replica from a complete one.
+fn write_for_restore(
+    batch: &mut IndexedBatch,
+    state: &mut GroupState,
+    context: &EntryContext,
+    import: &Import,
+) -> Result<u64, ApplyError> {
+    let next = state.clock.max(import.position).checked_add(1);
+    let next = next.ok_or(ApplyError::ClockExhausted { index: context.index })?;
+    let version = next.max(context.timestamp);
+    batch.reserve(import.records.len());
+    import.records.iter().for_each(|record| write(batch, import.keyspace, record));
+    if !import.records.is_empty() {
+        state.history.skip_log(import.keyspace, version);
+    }
+    Ok(version)
+}
+
+/// Returns the import's highest version.
+fn write_for_standby(batch: &mut IndexedBatch, state: &mut GroupState, import: Import) -> u64 {
+    let (version, is_base) = (import.highest_version(), import.kind == ImportKind::Base);
+    let Import { keyspace, position, mut records, .. } = import;
     if !is_base {
         // The base covers these. One of them could revive a key that the base lacks.
         let base = state.history.imported_base(keyspace);
@@ -50,36 +98,55 @@ pub(super) fn apply(batch: &mut IndexedBatch, state: &mut GroupState, import: Im
         records.sort_by_key(|record| record.version);
     }
     let mut changes = state.change_log.begin_import(&state.history, records.len());
-    for ImportRecord { key, version, put } in &records {
-        match put {
-            Some((value, expires_at)) => batch.put(keyspace, key, *version, value, *expires_at),
-            None => batch.delete(keyspace, key, *version),
-        }
+    for record in &records {
+        write(batch, keyspace, record);
         if !is_base {
-            changes.add(batch, keyspace, key, *version);
+            changes.add(batch, keyspace, &record.key, record.version);
         }
     }
     changes.finish(batch);
     state.history.record_import(keyspace, position, is_base);
-    state.clock = state.clock.max(version);
-    Outcome::Applied { version, results: Vec::new() }
+    version
+}
+
+fn write(batch: &mut IndexedBatch, keyspace: u32, record: &ImportRecord) {
+    let ImportRecord { key, version, put } = record;
+    match put {
+        Some((value, expires_at)) => batch.put(keyspace, key, *version, value, *expires_at),
+        None => batch.delete(keyspace, key, *version),
+    }
 }
 
 fn refusal(state: &GroupState, import: &Import) -> Option<Outcome> {
-    let Import { keyspace, arc: (start, end), position, is_base, .. } = *import;
-    let holds_arc = |descriptor: &Descriptor| {
-        let ends = [start, end.wrapping_sub(1)];
-        descriptor.arc.is_some() && ends.iter().all(|at| descriptor.owns(keyspace, *at))
+    let keyspace = import.keyspace;
+    let is_current = match import.kind {
+        // Without settings, the group could not record the gap in the change log.
+        ImportKind::Restore { revision } => {
+            revision != 0 && revision == state.history.revision(keyspace)
+        }
+        ImportKind::Changes | ImportKind::Base => true,
     };
-    if !state.descriptor.as_ref().is_some_and(holds_arc) {
+    if !is_current || !state.descriptor.as_ref().is_some_and(|it| import.lies_in(it)) {
         return Some(Outcome::StaleRoute { descriptor: state.descriptor.clone() });
     }
-    if !state.history.is_importing() {
+    if !import.is_restore() && !state.history.is_importing() {
         return Some(Outcome::Invalid { why: NOT_IMPORTING });
     }
     if let Some(lock) = state.locks().in_keyspace(keyspace).next() {
         return Some(Outcome::Locked { entity: lock.entity });
     }
+    if !import.is_restore() {
+        return refusal_for_standby(state, import);
+    }
+    let threshold = state.history.threshold(keyspace);
+    let is_too_old = !import.records.is_empty() && import.position <= threshold;
+    (is_too_old && !Mutant::ImportPassesThreshold.enabled())
+        .then_some(Outcome::ImportTooOld { oldest: threshold + 1 })
+}
+
+fn refusal_for_standby(state: &GroupState, import: &Import) -> Option<Outcome> {
+    let Import { keyspace, position, .. } = *import;
+    let is_base = import.kind == ImportKind::Base;
     let (versions, why) = match is_base {
         true => (1..=position, ABOVE_BASE),
         false => (position.saturating_add(1)..=u64::MAX, BELOW_POSITION),

@@ -88,8 +88,8 @@ pub enum Outcome {
         /// The violated rule.
         why: &'static str,
     },
-    /// The import's position is below the GC threshold or the newest base. Nothing changed. Never
-    /// returned for a write.
+    /// The import's position is too low for the GC threshold or the newest base. Nothing changed.
+    /// Never returned for a write.
     ImportTooOld {
         /// The lowest position that the group accepts.
         oldest: u64,

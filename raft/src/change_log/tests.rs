@@ -153,6 +153,16 @@ fn large_batch_is_cut_by_key() {
 }
 
 #[test]
+fn pages_end_at_the_wanted_version() {
+    let shard = TestShard::new();
+    shard.entry(1, &[(10, "a"), (11, "b"), (12, "c")], b"v");
+    shard.entry(2, &[(13, "d")], b"v");
+    let pages = shard.pages(ChangeQuery { upto: Some(11), ..query() });
+    assert_eq!(listed(&pages), owned([(10, "a"), (11, "b")]));
+    assert_eq!(pages.last().map(|page| (page.upto, page.more)), Some((11, false)));
+}
+
+#[test]
 fn only_the_arc_the_range_and_versions_up_to_the_clock_count() {
     let shard = TestShard::new();
     shard.entry(1, &[(10, "a"), (11, "b"), (12, "c"), (13, "x")], b"v");

@@ -17,7 +17,7 @@ use super::applied_state::AppliedState;
 /// A receiver of changes.
 pub trait KeyObserver: Send + Sync + 'static {
     /// Receives a change that reads already see, and whose writer has no reply yet. The changes of a
-    /// key come in their order. Apply waits meanwhile.
+    /// key come in their order, unless they are imported. Apply waits meanwhile.
     fn changed(&self, key: Bytes, is_put: bool);
 }
 

@@ -436,7 +436,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
             keyspace: KEYSPACE,
             arc: (AT, AT + 1),
             position: now_ms << 16,
-            is_base: true,
+            kind: coracle_raft::command::ImportKind::Base,
             records: Vec::new(),
         }),
         Command::EndImports,
@@ -527,12 +527,12 @@ fn merge_evicts_results_down_to_the_limits() {
 
 #[test]
 fn imports_go_on_across_a_merge_and_a_split() {
-    use coracle_raft::command::{Import, ImportRecord};
+    use coracle_raft::command::{Import, ImportKind, ImportRecord};
 
     let import = |arc, position: u64| {
         let record = ImportRecord { key: "k".into(), version: position + 1, put: None };
-        let records = vec![record];
-        Command::Import(Import { keyspace: KEYSPACE, arc, position, is_base: false, records })
+        let (kind, records) = (ImportKind::Changes, vec![record]);
+        Command::Import(Import { keyspace: KEYSPACE, arc, position, kind, records })
     };
     let outcome = |group: &mut TestGroup, command| group.entry(command).remove(0).outcome;
     let (mut left, mut right) = neighbours();

@@ -1,20 +1,29 @@
-//! Tests imports on RocksDB and its compaction filter, against the history of a primary. Catches a
-//! revived or lost key, a stale cached row, and a change that the log lacks.
+//! Tests imports on RocksDB and its compaction filter, against the history of a primary and the
+//! state of a backup. Catches a revived or lost key, a stale cached row, and a change that the log
+//! lacks.
 
 #![allow(clippy::disallowed_methods, reason = "the store uses the real env")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::dedup::Bounds;
-use coracle_raft::apply::{GroupState, Outcome, apply};
+use coracle_raft::apply::{Applied, GroupState, Neighbour, Outcome, apply};
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Command, Hold, Import, ImportRecord, Settings, TimestampedCommand};
+use coracle_raft::command::entity_rules::EntityRules;
+use coracle_raft::command::{
+    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Hold, Import, ImportKind,
+    ImportRecord, Operation, PlannedState, RequestId, Settings, SplitShard, TimestampedCommand,
+    Write,
+};
 use coracle_raft::types::Position;
 use coracle_storage::state::{
     FilterState, Kind, OpenState, ReplicaState, RocksEngines, StateOptions, change_records, key,
 };
+use coracle_storage_env::Mutant;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -25,6 +34,8 @@ use crate::learners::soon;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 /// The standby's time, a day after the primary's history.
 const NOW_S: u64 = 86_400;
+/// The variable that makes the model of restores run with its mutant.
+const MUTANT: &str = "CORACLE_IMPORT_MUTANT";
 
 fn at(seconds: u64) -> u64 {
     (START_MS + seconds * 1_000) << 16
@@ -35,7 +46,8 @@ fn record(key: &'static str, seconds: u64) -> ImportRecord {
 }
 
 fn import(position_s: u64, is_base: bool, records: Vec<ImportRecord>) -> Import {
-    Import { keyspace: KEYSPACE, arc: (0, 0), position: at(position_s), is_base, records }
+    let kind = if is_base { ImportKind::Base } else { ImportKind::Changes };
+    Import { keyspace: KEYSPACE, arc: (0, 0), position: at(position_s), kind, records }
 }
 
 /// Returns puts, expiring puts and deletions, of which several may share a version.
@@ -137,7 +149,8 @@ impl Standby {
     fn write_unchecked(&mut self, import: &Import) {
         let base = self.state().history.unlogged_upto(KEYSPACE);
         let mut batch = self.store.indexed_batch();
-        for it in import.records.iter().filter(|it| import.is_base || it.version > base) {
+        let is_base = import.kind == ImportKind::Base;
+        for it in import.records.iter().filter(|it| is_base || it.version > base) {
             match &it.put {
                 Some((value, expiry)) => batch.put(KEYSPACE, &it.key, it.version, value, *expiry),
                 None => batch.delete(KEYSPACE, &it.key, it.version),
@@ -322,7 +335,8 @@ fn golden_import() {
     let put = ImportRecord { key: "k".into(), version: 6, put: Some(("v".into(), 7)) };
     let deletion = ImportRecord { key: "d".into(), version: 8, put: None };
     let records = vec![put, deletion];
-    let import = Import { keyspace: 2, arc: (3, 4), position: 5, is_base: false, records };
+    let import =
+        Import { keyspace: 2, arc: (3, 4), position: 5, kind: ImportKind::Changes, records };
     let entry = TimestampedCommand { timestamp: 0, ceiling: 0, command: Command::Import(import) };
     let number = |last: u8| [0, 0, 0, 0, 0, 0, 0, last];
     let parts: [&[u8]; 15] = [
@@ -340,6 +354,437 @@ fn golden_import() {
         &number(7),
         b"\0\0\0\x01d",
         &number(8),
+        &[0],
+    ];
+    assert_eq!(entry.encode(), parts.concat());
+    assert_eq!(TimestampedCommand::decode(&entry.encode()), Ok(entry));
+}
+
+/// The history that groups keep in the model of restores.
+const HISTORY_S: u64 = 20;
+const MIDDLE: u64 = 1 << 63;
+
+fn rules() -> EntityRules {
+    EntityRules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) }
+}
+
+fn position_of(key: &[u8]) -> u64 {
+    rules().position(KEYSPACE, key).expect("a known keyspace")
+}
+
+fn holds((start, end): (u64, u64), key: &[u8]) -> bool {
+    (start..=end.wrapping_sub(1)).contains(&position_of(key))
+}
+
+fn restore(revision: u64, version: u64, records: Vec<ImportRecord>) -> Import {
+    let records = records.into_iter().map(|it| ImportRecord { version, ..it }).collect();
+    let kind = ImportKind::Restore { revision };
+    Import { keyspace: KEYSPACE, arc: (0, 0), position: version, kind, records }
+}
+
+fn settings(revision: u64) -> Command {
+    let (keyspace, history_ms) = (KEYSPACE, HISTORY_S * 1_000);
+    Command::Settings(vec![Settings { keyspace, history_ms, revision, change_log_off: false }])
+}
+
+struct Shard {
+    store: ReplicaState,
+    state: GroupState,
+    index: u64,
+}
+
+impl Shard {
+    fn descriptor(&self) -> Descriptor {
+        self.state.descriptor.clone().expect("a descriptor")
+    }
+
+    fn arc(&self) -> (u64, u64) {
+        self.descriptor().arc.expect("an arc")
+    }
+
+    fn planned(&self) -> PlannedState {
+        PlannedState { epoch: self.descriptor().epoch, membership: self.state.membership.at }
+    }
+
+    fn run(&mut self, now_s: u64, command: Command, neighbour: Option<&Neighbour<'_>>) -> Applied {
+        let mut batch = self.store.indexed_batch();
+        let entry = TimestampedCommand { timestamp: at(now_s), ceiling: 0, command }.encode();
+        self.index += 1;
+        let position = Position { term: 1, index: self.index };
+        let applied = apply(&mut batch, &mut self.state, position, &entry, neighbour);
+        self.state.store(&mut batch);
+        self.store.write(batch.into_batch()).expect("a healthy disk");
+        applied.expect("a valid entry")
+    }
+
+    fn reshape(
+        &mut self,
+        now_s: u64,
+        command: Command,
+        neighbour: Option<&Neighbour<'_>>,
+    ) -> Applied {
+        let applied = self.run(now_s, command, neighbour);
+        assert!(matches!(applied.replies[0].outcome, Outcome::Reshaped(Ok(_))), "{applied:?}");
+        applied
+    }
+
+    fn compact(&self, is_full: bool) {
+        self.store.flush().expect("a healthy disk");
+        let thresholds = BTreeMap::from([(KEYSPACE, self.state.history.threshold(KEYSPACE))]);
+        let (clock, index) = (self.state.clock, self.index);
+        self.store.filter().set(FilterState { clock, index, thresholds, ..FilterState::default() });
+        let range = (!is_full).then(|| key::data_range(KEYSPACE, b"", None));
+        self.store.compact(range).expect("a healthy disk");
+    }
+}
+
+/// A ring of one or two shards that restores fill.
+struct Target {
+    engines: RocksEngines,
+    dir: PathBuf,
+    /// The stores so far.
+    stores: u64,
+    shards: Vec<Shard>,
+    rng: SmallRng,
+    now_s: u64,
+    revision: u64,
+    /// The highest version that the present run has given to a load.
+    last_version: u64,
+    /// Every part so far, delivered or not, any of which may arrive later.
+    sent: Vec<Import>,
+    /// The late parts that were too old, and those of another revision or arc.
+    refused: [usize; 2],
+    reshapes: usize,
+}
+
+impl Target {
+    fn new_store(&mut self) -> ReplicaState {
+        self.stores += 1;
+        let dir = self.dir.join(self.stores.to_string());
+        let store = ReplicaState::open(&self.engines, &dir, OpenState { create: true });
+        store.expect("an empty directory")
+    }
+
+    /// Copies the versions that `from` still has of the keys in an arc.
+    fn copy(&self, from: &ReplicaState, to: &ReplicaState, arc: (u64, u64)) {
+        let (reader, mut batch) = (from.data_reader().expect("a healthy disk"), to.indexed_batch());
+        let records = self.sent.iter().flat_map(|part| &part.records);
+        let written: BTreeSet<_> = records.map(|it| (&it.key, it.version)).collect();
+        for (key, version) in written.into_iter().filter(|(key, _)| holds(arc, key)) {
+            match reader.get_version(KEYSPACE, key, version).expect("valid records") {
+                Some(it) if it.tombstone => batch.delete(KEYSPACE, key, version),
+                Some(it) => batch.put(KEYSPACE, key, version, &it.value, it.expires_at_version),
+                None => {}
+            }
+        }
+        to.write(batch.into_batch()).expect("a healthy disk");
+    }
+
+    fn split(&mut self) {
+        let mut parent = self.shards.remove(0);
+        let (planned, child, replicas) = (parent.planned(), 100 + self.stores, BTreeMap::new());
+        let plan = SplitShard { planned, at: MIDDLE, child, replicas, rules: rules() };
+        let child = parent.reshape(self.now_s, Command::Split(plan), None).child.expect("a child");
+        for state in [parent.state, child.state] {
+            let half = Shard { store: self.new_store(), state, index: parent.index };
+            self.copy(&parent.store, &half.store, half.arc());
+            self.shards.push(half);
+        }
+    }
+
+    fn merge(&mut self) {
+        let (mut left, mut right) = (self.shards.remove(0), self.shards.remove(0));
+        let (now_s, merge) = (self.now_s, self.stores);
+        let (planned, replicas) = (left.planned(), BTreeSet::new());
+        let announce = AnnounceMerge { planned, merge, absorbs: true, replicas, rules: rules() };
+        left.reshape(now_s, Command::AnnounceMerge(announce), None);
+        let freeze = FreezeShard { planned: right.planned(), merge };
+        right.reshape(now_s, Command::Freeze(freeze), None);
+        self.copy(&right.store, &left.store, right.arc());
+        let (other, frozen_at, replicas) = (right.descriptor(), right.index, BTreeMap::new());
+        let plan = AbsorbShard { planned, merge, other, frozen_at, replicas, rules: rules() };
+        let mut records = right.store.indexed_batch();
+        let reader = records.reader().expect("a healthy disk");
+        let neighbour = Neighbour { state: &right.state, view: reader.view() };
+        left.reshape(now_s, Command::Absorb(plan), Some(&neighbour));
+        let end = EndMerge { merge, epoch: left.descriptor().epoch };
+        left.reshape(now_s, Command::EndMerge(end), None);
+        self.shards.push(left);
+    }
+
+    /// Sends a part to the shard that holds the start of its arc.
+    fn deliver(&mut self, part: &Import) -> Outcome {
+        let shard = self.shards.iter_mut().rfind(|shard| shard.arc().0 <= part.arc.0);
+        let command = Command::Import(part.clone());
+        shard.expect("a ring").run(self.now_s, command, None).replies.remove(0).outcome
+    }
+
+    /// Divides a load among the shards.
+    fn divide(&mut self, load: &Import) -> Vec<Import> {
+        let mut parts = Vec::new();
+        for arc in self.shards.iter().map(Shard::arc) {
+            let mut part = Import { arc, ..load.clone() };
+            part.records.retain(|record| holds(arc, &record.key));
+            parts.push(part);
+        }
+        self.sent.extend(parts.iter().filter(|part| !part.records.is_empty()).cloned());
+        parts
+    }
+
+    /// Changes the fence, as a new run and the opening do.
+    fn raise_revision(&mut self) {
+        (self.revision, self.last_version) = (self.revision + 1, 0);
+        for shard in &mut self.shards {
+            shard.run(self.now_s, settings(self.revision), None);
+        }
+    }
+
+    /// Returns the version above which a run's next loads lie.
+    fn present_version(&mut self) -> u64 {
+        let mut highest = 0;
+        for part in self.divide(&restore(self.revision, 0, Vec::new())) {
+            let Outcome::Applied { version, .. } = self.deliver(&part) else { panic!("{part:?}") };
+            highest = highest.max(version);
+        }
+        highest
+    }
+
+    /// Lets time pass, among compactions, late parts and, if it may, splits and merges.
+    fn disturb(&mut self, may_reshape: bool) {
+        let shard = self.rng.random_range(0..self.shards.len());
+        match self.rng.random_range(0..16) {
+            0..4 => self.shards[shard].compact(self.rng.random_bool(0.5)),
+            4 if may_reshape => {
+                self.reshapes += 1;
+                if self.shards.len() == 1 { self.split() } else { self.merge() }
+            }
+            5 => {
+                self.now_s += self.rng.random_range(1..2 * HISTORY_S);
+                self.shards[shard].run(self.now_s, Command::Settings(Vec::new()), None);
+            }
+            _ => {}
+        }
+        for _ in 0..self.sent.len().min(3) {
+            let late = self.sent[self.rng.random_range(0..self.sent.len())].clone();
+            match self.deliver(&late) {
+                Outcome::Applied { .. } => {}
+                Outcome::ImportTooOld { .. } => self.refused[0] += 1,
+                Outcome::StaleRoute { .. } => self.refused[1] += 1,
+                other => panic!("a late import got {other:?}"),
+            }
+        }
+    }
+
+    /// Loads some files at fresh versions and in any order. Returns how many of the first ones are
+    /// complete. After a failure, the others' parts may arrive at any time.
+    fn load(&mut self, files: &[Vec<ImportRecord>]) -> usize {
+        let first = self.present_version().max(self.last_version) + 1;
+        self.last_version = first + files.len() as u64;
+        let load = |(file, version): (&Vec<_>, u64)| restore(self.revision, version, file.clone());
+        let loads: Vec<Import> = files.iter().zip(first..).map(load).collect();
+        for load in &loads {
+            self.divide(load);
+        }
+        let mut left: Vec<usize> = (0..loads.len()).collect();
+        while !left.is_empty() && !self.rng.random_bool(0.1) {
+            let chosen = self.rng.random_range(0..left.len());
+            let parts = self.divide(&loads[left[chosen]]);
+            if !parts.iter().all(|part| matches!(self.deliver(part), Outcome::Applied { .. })) {
+                break;
+            }
+            left.remove(chosen);
+            self.disturb(true);
+        }
+        left.first().copied().unwrap_or(files.len())
+    }
+
+    fn write(&mut self, sequence: u64, key: &'static str, value: Option<Bytes>) {
+        let created_ms = START_MS + self.now_s * 1_000;
+        let id = RequestId { client: 1, sequence, created_ms, lowest_unanswered: 0 };
+        let change = value.map_or(Change::Delete, |value| Change::Put { value, ttl_ms: 0 });
+        let operations = vec![Operation { key: key.into(), condition: None, change }];
+        let position = position_of(key.as_bytes());
+        let write = Write { id, keyspace: KEYSPACE, position, epoch: 0, operations };
+        let shard = self.shards.iter_mut().find(|shard| holds(shard.arc(), key.as_bytes()));
+        let applied = shard.expect("a ring").run(self.now_s, Command::Writes(vec![write]), None);
+        assert!(matches!(applied.replies[0].outcome, Outcome::Applied { .. }), "{applied:?}");
+    }
+
+    /// Returns the live keys, read through the row cache.
+    fn values(&self) -> BTreeMap<Bytes, Bytes> {
+        let mut values = BTreeMap::new();
+        for shard in &self.shards {
+            let reader = shard.store.data_reader().expect("a healthy disk");
+            for key in KEYS.iter().map(|key| key.as_bytes()).filter(|key| holds(shard.arc(), key)) {
+                let found = reader.get_at(KEYSPACE, key, u64::MAX).expect("valid records");
+                let live = found.filter(|found| !found.is_absent_at(shard.state.clock));
+                values.extend(live.map(|live| (Bytes::from_static(key), live.value)));
+            }
+        }
+        values
+    }
+}
+
+/// Returns the files of a backup, each with a key at most once, and the state that they give.
+fn backup(rng: &mut SmallRng) -> (Vec<Vec<ImportRecord>>, BTreeMap<Bytes, Bytes>) {
+    let (mut files, mut values) = (vec![Vec::new(); 12], BTreeMap::new());
+    for (number, file) in files.iter_mut().enumerate() {
+        for key in KEYS {
+            let value = Bytes::from(format!("{key}{number}"));
+            let put = match rng.random_range(0..6) {
+                0 => Some((value, 0)),
+                1 => None,
+                _ => continue,
+            };
+            values.remove(key.as_bytes());
+            values.extend(put.clone().map(|(value, _)| (Bytes::from(key), value)));
+            file.push(ImportRecord { put, ..record(key, 0) });
+        }
+    }
+    (files, values)
+}
+
+/// Restores one backup in several runs, opens the keyspace and writes to it. Returns the numbers of
+/// late parts that were too old, of other refused ones, and of splits and merges.
+fn restore_and_open(seed: u64) -> [usize; 3] {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let (files, mut wanted) = backup(&mut rng);
+    let mut target = Target {
+        engines: engines.expect("valid options"),
+        dir: dir.path().to_owned(),
+        stores: 0,
+        shards: Vec::new(),
+        rng,
+        now_s: NOW_S,
+        revision: 0,
+        last_version: 0,
+        sent: Vec::new(),
+        refused: [0; 2],
+        reshapes: 0,
+    };
+    let store = target.new_store();
+    let state = GroupState::load(&mut store.indexed_batch()).expect("an empty store");
+    let (mut shard, arc) = (Shard { store, state, index: 0 }, Some((0, 0)));
+    shard.run(NOW_S, Command::InitDescriptor(Descriptor { shard: 1, arc, epoch: 1 }), None);
+    target.shards.push(shard);
+    target.raise_revision();
+    let mut position = 0;
+    while position < files.len() {
+        // A run that goes on takes fresh versions under its fence.
+        if target.rng.random_bool(0.2) {
+            target.raise_revision();
+        }
+        position += target.load(&files[position..]);
+    }
+    // The run stalls until compactions have dropped its deletions.
+    target.now_s += 2 * HISTORY_S;
+    for shard in &mut target.shards {
+        shard.run(target.now_s, Command::Settings(Vec::new()), None);
+        shard.compact(true);
+    }
+    for late in target.sent.clone() {
+        target.deliver(&late);
+        assert_eq!(target.values(), wanted, "a key differs: seed {seed}, after {late:?}");
+    }
+    for _ in 0..10 {
+        target.disturb(true);
+        assert_eq!(target.values(), wanted, "a key differs: seed {seed}, before the opening");
+    }
+    target.raise_revision();
+    for sequence in 1..20 {
+        let key = KEYS[target.rng.random_range(0..KEYS.len())];
+        let value = target.rng.random_bool(0.5).then(|| Bytes::from(format!("new{sequence}")));
+        target.write(sequence, key, value.clone());
+        wanted.remove(key.as_bytes());
+        wanted.extend(value.map(|value| (Bytes::from(key), value)));
+        target.disturb(false);
+        assert_eq!(target.values(), wanted, "a key differs: seed {seed}, write {sequence}");
+    }
+    [target.refused[0], target.refused[1], target.reshapes]
+}
+
+#[test]
+fn restores_give_the_backups_state_whatever_arrives_late() {
+    let is_mutant = std::env::var_os(MUTANT).is_some() && Mutant::ImportPassesThreshold.enable();
+    let counts: Vec<_> = (0..8).map(restore_and_open).collect();
+    let occurs = |event: usize| counts.iter().any(|counts| counts[event] > 0);
+    assert!(is_mutant || (0..3).all(occurs), "too old, stale, reshapes: {counts:?}");
+}
+
+#[test]
+fn the_model_detects_an_import_that_passes_the_threshold() {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    // A mutant is enabled for a whole process.
+    let mut model = std::process::Command::new(std::env::current_exe().expect("this program"));
+    model.args(["--exact", "import::restores_give_the_backups_state_whatever_arrives_late"]);
+    let output = model.env(MUTANT, "1").output().expect("the test starts");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(printed.contains("a key differs"), "{printed}");
+}
+
+#[test]
+fn a_restores_import_needs_the_revision_and_a_version_above_the_threshold() {
+    let (mut group, threshold) = (group((0, 0)), at(NOW_S - 60));
+    let part = |revision, version| restore(revision, version, vec![record("a", 0)]);
+    let unlogged_upto = |group: &TestGroup| group.store.state().history.unlogged_upto(KEYSPACE);
+    for revision in [0, 1, 3] {
+        let refused = outcome(&mut group, part(revision, at(NOW_S)));
+        assert!(matches!(refused, Outcome::StaleRoute { .. }), "{refused:?}");
+    }
+    let refused = outcome(&mut group, part(2, threshold));
+    assert_eq!(refused, Outcome::ImportTooOld { oldest: threshold + 1 });
+    let begun = outcome(&mut group, restore(2, 0, Vec::new()));
+    assert_eq!(begun, Outcome::Applied { version: at(NOW_S) + 1, results: Vec::new() });
+    assert_eq!((group.store.count(Kind::Data), unlogged_upto(&group)), (0, 0));
+
+    outcome(&mut group, part(2, threshold + 1));
+    assert_eq!((group.store.count(Kind::Data), unlogged_upto(&group)), (1, at(NOW_S) + 2));
+    outcome(&mut group, part(2, at(NOW_S) + 9));
+    assert_eq!(group.store.state().clock, at(NOW_S) + 10, "later writes hide it");
+    group.entry(settings(3));
+    assert_eq!(unlogged_upto(&group), at(NOW_S) + 10, "the gap outlasts the opening");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_back_counts_the_records_that_differ() {
+    let harness = Harness::start().await;
+    let settings =
+        Settings { keyspace: KEYSPACE, history_ms: 60_000, revision: 9, change_log_off: false };
+    harness.leader.update_settings(vec![settings]).await.expect("a healthy group");
+    let records = vec![record("a", 0), ImportRecord { put: None, ..record("b", 0) }];
+    let part = restore(9, harness.leader.clock() + 1, records);
+    assert_eq!(harness.leader.read_back(part.clone(), soon()).await.ok(), Some(2));
+    let outcome = harness.leader.import(part.clone()).await;
+    assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
+    for (put, wrong) in [(Some(("v", 0)), 0), (Some(("w", 0)), 1), (Some(("v", 7)), 1), (None, 1)] {
+        let mut wanted = part.clone();
+        wanted.records[0].put = put.map(|(value, expires_at)| (Bytes::from(value), expires_at));
+        assert_eq!(harness.leader.read_back(wanted, soon()).await.ok(), Some(wrong), "{put:?}");
+    }
+}
+
+#[test]
+fn golden_import_of_a_restore() {
+    let deletion = ImportRecord { key: "d".into(), version: 0, put: None };
+    let import = Import { keyspace: 2, arc: (3, 4), ..restore(6, 5, vec![deletion]) };
+    let entry = TimestampedCommand { timestamp: 0, ceiling: 0, command: Command::Import(import) };
+    let number = |last: u8| [0, 0, 0, 0, 0, 0, 0, last];
+    let parts: [&[u8]; 11] = [
+        &[1, 17],
+        &[0; 16],
+        &[0, 0, 0, 2],
+        &number(3),
+        &number(4),
+        &number(5),
+        &[2],
+        &number(6),
+        &[0, 0, 0, 1],
+        b"\0\0\0\x01d",
         &[0],
     ];
     assert_eq!(entry.encode(), parts.concat());

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_proto::shard_map::{META_SHARD, ShardMap};
+use coracle_proto::shard_map::{Keyspace, META_SHARD, ShardMap};
+use coracle_proto::{formats, v1};
 use coracle_raft::command::Settings;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
@@ -10,6 +11,9 @@ use coracle_server_base::shard_map::MapCache;
 
 /// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
 pub(crate) const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum history of a closed keyspace, which a restore may be filling. A shard refuses an import
+/// whose version is older, and the restore then goes back to its position.
+const CLOSED_HISTORY_MS_MIN: u64 = 3_600_000;
 
 /// Proposes the missing settings without waiting for the next round, which repeats a failure.
 pub(crate) async fn adopt_settings(host: &Host, map: &MapCache) {
@@ -32,9 +36,17 @@ pub(crate) fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
         .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
     let settings = newer.map(|keyspace| Settings {
         keyspace: keyspace.id.0,
-        history_ms: keyspace.history_ms,
+        history_ms: history_ms(map, keyspace),
         revision: keyspace.revision,
         change_log_off: keyspace.change_log_off,
     });
     settings.collect()
+}
+
+/// Returns the history that the groups keep. Closing and opening raise the keyspace's revision.
+fn history_ms(map: &ShardMap, keyspace: &Keyspace) -> u64 {
+    let takes_restores = keyspace.fence != 0
+        && map.role() == v1::ClusterRole::Primary
+        && map.active_version() >= formats::RESTORE_IMPORTS;
+    keyspace.history_ms.max(if takes_restores { CLOSED_HISTORY_MS_MIN } else { 0 })
 }

@@ -17,6 +17,9 @@
 //! Every change of a fence also raises the keyspace's revision, which reaches the log of each
 //! group. A node refuses writes to a closed keyspace while the group's revision is ahead of its
 //! map. So replacing a fence and opening need only the nodes that respond.
+//!
+//! A restore's imports stay out of the change log, so a keyspace that an operator opens half filled
+//! also gets `readable_from`. Its fence is replaced first, which ends the imports.
 
 mod record;
 mod checks;

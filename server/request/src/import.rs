@@ -1,9 +1,9 @@
-//! Divides a standby's import among the shards, and serves each part on its leader.
+//! Divides the import of a standby or a restore among the shards, and serves each part on its leader.
 //!
 //! A part names its arc instead of an epoch, so only a split makes it stale. The whole import is
 //! then divided and sent again, which is harmless.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +12,14 @@ use coracle_proto::shard_map::{
     Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, fenced_name,
 };
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{formats, limits, v1};
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::{Import, ImportRecord};
+use coracle_raft::command::{Import, ImportKind, ImportRecord};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
+use coracle_server_security::access::Rights;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
@@ -25,7 +27,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::commit::locked::locked;
 use super::context::{Origin, RequestContext};
-use super::error::ServeError;
+use super::error::{ServeError, mismatched};
 use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
 use super::router::Router;
 use super::shard_request::{ShardOp, ShardRequest, open_keyspace};
@@ -42,12 +44,12 @@ pub fn import<'a>(
     router: &'a Arc<Router>,
     request: &'a v1::ImportRequest,
     ctx: &'a RequestContext,
-) -> BoxFuture<'a, Result<(), Fault>> {
+) -> BoxFuture<'a, Result<v1::ImportResponse, Fault>> {
     Box::pin(async move {
         let _permit = router.admission().admit(request.encoded_len() as u64)?;
         check_records(router, request)?;
         if find_keyspace(&*router.current_map()?, request).is_err() {
-            // The follower may have just created the keyspace, or replaced its fence.
+            // The caller may have just created the keyspace, or replaced its fence.
             router.refresh(ctx.deadline).await;
         }
         let ctx = RequestContext { origin: Origin::Node, keyspace_id: request.keyspace_id, ..*ctx };
@@ -55,18 +57,30 @@ pub fn import<'a>(
     })
 }
 
+/// Charges a restore's import to the caller's quota and rate limits, like writes of its records.
+pub fn charge(rights: &Rights, request: &v1::ImportRequest) -> Result<(), Fault> {
+    let cost = (request.records.len() as u64, request.encoded_len() as u64);
+    let grows = request.records.iter().any(|record| !record.deleted);
+    rights.charge(request.keyspace_id, cost, grows)
+}
+
 async fn send_parts(
     router: &Router,
     request: &v1::ImportRequest,
     ctx: &RequestContext,
-) -> Result<(), Fault> {
+) -> Result<v1::ImportResponse, Fault> {
     let parts = divide(&*router.current_map()?, request)?;
     let mut sends = Vec::with_capacity(parts.len());
     for part in parts {
         sends.push(router.execute(Operation::ImportArc(part), ctx));
     }
-    let _answers: Vec<_> = stream::iter(sends).buffer_unordered(FAN_OUT_MAX).try_collect().await?;
-    Ok(())
+    let answers: Vec<_> = stream::iter(sends).buffer_unordered(FAN_OUT_MAX).try_collect().await?;
+    let mut version = 0;
+    for answer in answers {
+        let Answer::ImportArc(answer) = answer else { return Err(mismatched()) };
+        version = version.max(answer.version);
+    }
+    Ok(v1::ImportResponse { version })
 }
 
 fn check_records(router: &Router, request: &v1::ImportRequest) -> Result<(), Fault> {
@@ -77,21 +91,56 @@ fn check_records(router: &Router, request: &v1::ImportRequest) -> Result<(), Fau
         );
         return Err(Fault::new(Reason::TooLarge, message));
     }
-    let mut at_version = request.position;
     for record in &request.records {
         limits::check_key(&record.key)?;
         limits::check_value(&record.value)?;
-        at_version = at_version.max(record.version);
     }
+    let (at_version, field, remedy) = if request.is_restore {
+        check_restore(request)?;
+        (position_of(request), "position", "take it from the response to an import without records")
+    } else {
+        let versions = request.records.iter().map(|record| record.version);
+        let highest = versions.fold(request.position, u64::max);
+        (highest, "records.version", "compare the clocks of both clusters")
+    };
     // A version from the future would move the shard's clock there for good.
     let read = v1::ReadOptions { at_version, ..Default::default() };
-    router.check_read_version(&read).map_err(|fault| {
-        let message = format!("{}: compare the clocks of both clusters", fault.message);
-        Fault::invalid("records.version", message)
-    })
+    let checked = router.check_read_version(&read);
+    checked.map_err(|fault| Fault::invalid(field, format!("{}: {remedy}", fault.message)))
 }
 
-fn check_standby(map: &ShardMap) -> Result<(), Fault> {
+fn check_restore(request: &v1::ImportRequest) -> Result<(), Fault> {
+    let records = &request.records;
+    if request.is_base {
+        return Err(Fault::invalid("is_base", "only a standby imports a base, and no restore"));
+    }
+    if request.position == 0 && !records.is_empty() {
+        return Err(Fault::invalid("position", "a restore's records need a version"));
+    }
+    // Most loads send sorted keys, which need no set.
+    let mut keys = BTreeSet::new();
+    if records.is_sorted_by(|first, second| first.key < second.key)
+        || records.iter().all(|record| keys.insert(&record.key[..]))
+    {
+        return Ok(());
+    }
+    Err(Fault::invalid("records", "a restore's import names a key twice: send its last record"))
+}
+
+/// Returns the position that counts, which is 0 for a restore's import without records.
+fn position_of(request: &v1::ImportRequest) -> u64 {
+    if request.is_restore && request.records.is_empty() { 0 } else { request.position }
+}
+
+fn check_cluster(map: &ShardMap, is_restore: bool) -> Result<(), Fault> {
+    if is_restore {
+        if map.role() != v1::ClusterRole::Primary {
+            let message = "only a primary accepts a restore: see `coracle standby status`";
+            return Err(Fault::new(Reason::NotAllowed, message));
+        }
+        let what = "a restore's import";
+        return formats::require(map.active_version(), formats::RESTORE_IMPORTS, what);
+    }
     if map.role() != v1::ClusterRole::Standby {
         let message = "only a standby accepts imports: see `coracle standby status`";
         return Err(Fault::new(Reason::NotAllowed, message));
@@ -104,29 +153,28 @@ fn find_keyspace<'a>(
     map: &'a ShardMap,
     request: &v1::ImportRequest,
 ) -> Result<&'a Keyspace, Fault> {
-    check_standby(map)?;
+    check_cluster(map, request.is_restore)?;
     let id = KeyspaceId(request.keyspace_id);
     let found = map.keyspace_by_id(id).filter(|it| id != SYSTEM_KEYSPACE && !it.is_deleted());
     let Some(keyspace) = found else {
-        let message = format!("the standby has no keyspace with the id {}", id.0);
+        let message = format!("the cluster has no keyspace with the id {}", id.0);
         return Err(Fault::new(Reason::UnknownKeyspace, message));
     };
     if request.fence == 0 {
-        return Err(Fault::invalid("fence", "an import needs the follower's fence"));
+        return Err(Fault::invalid("fence", "an import needs the fence that closes its keyspace"));
     }
     keyspace.check_fence(request.fence)?;
     Ok(keyspace)
 }
 
-/// Returns one part for each shard with records. Every shard must learn of a base, since its change
-/// log lacks what came before. An import without records only moves the position of all.
+/// Returns one part for each shard with records. An import without records goes to all shards.
 fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportArcRequest>, Fault> {
     let keyspace = find_keyspace(map, request)?;
     let mut by_shard: BTreeMap<ShardId, Vec<v1::ImportRecord>> = BTreeMap::new();
     for record in &request.records {
         by_shard.entry(map.locate_key(keyspace, &record.key).id).or_default().push(record.clone());
     }
-    let is_for_all = request.is_base || request.records.is_empty();
+    let is_for_all = request.records.is_empty();
     let mut parts = Vec::new();
     for shard in map.shards() {
         let records = by_shard.remove(&shard.id).unwrap_or_default();
@@ -136,9 +184,10 @@ fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportA
             start: arc.start().0,
             end: arc.end(),
             keyspace: fenced_name(&keyspace.name, request.fence),
-            position: request.position,
+            position: position_of(request),
             is_base: request.is_base,
             records,
+            is_restore: request.is_restore,
         });
     }
     Ok(parts)
@@ -154,18 +203,24 @@ pub(super) fn resolve(
         let message = "only nodes import into single shards: call ImportService.Import";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
-    check_standby(map)?;
-    let keyspace = open_keyspace(map, &part.keyspace, origin)?.id;
+    check_cluster(map, part.is_restore)?;
+    let Keyspace { id: keyspace, revision, .. } = *open_keyspace(map, &part.keyspace, origin)?;
+    let kind = match (part.is_restore, part.is_base) {
+        (true, _) => ImportKind::Restore { revision },
+        (false, true) => ImportKind::Base,
+        (false, false) => ImportKind::Changes,
+    };
     let convert = |record: &v1::ImportRecord| {
         let expires_at = HybridTime::at_ms(record.expires_at_ms.min(LAST_MS)).0;
         let put = (!record.deleted).then(|| (record.value.clone(), expires_at));
-        ImportRecord { key: record.key.clone(), version: record.version, put }
+        let version = if part.is_restore { part.position } else { record.version };
+        ImportRecord { key: record.key.clone(), version, put }
     };
     let op = ShardOp::Import(Import {
         keyspace: keyspace.0,
         arc: (part.start, part.end),
         position: part.position,
-        is_base: part.is_base,
+        kind,
         records: part.records.iter().map(convert).collect(),
     });
     Ok(ShardRequest {
@@ -180,9 +235,9 @@ pub(super) fn resolve(
 /// Refuses a keyspace whose keys the group would drop as out of range. A split or merge of a
 /// release up to 0.5 has stored the rule for whole keys under each id that the map lacked, and a
 /// standby gets such an id once its primary's backup stops leaving the keyspace out.
-pub(super) fn check_rule(map: &ShardMap, group: &Group, id: KeyspaceId) -> Result<(), Fault> {
-    match map.keyspace_by_id(id).zip(group.entity_rule(id.0)) {
-        Some((keyspace, stored)) if keyspace.rule != stored => {
+pub(super) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result<(), Fault> {
+    match map.keyspace_by_id(KeyspaceId(part.keyspace)).zip(group.entity_rule(part.keyspace)) {
+        Some((keyspace, stored)) if keyspace.rule != stored && !part.is_restore() => {
             let message = format!(
                 "shard {} would lose keys of keyspace {}, because a release up to 0.5 split or \
                  merged it while the backup left that keyspace out: wipe the standby's nodes and \
@@ -196,15 +251,45 @@ pub(super) fn check_rule(map: &ShardMap, group: &Group, id: KeyspaceId) -> Resul
     }
 }
 
-/// Proposes a part to the local replica, and waits until it is applied.
+/// Serves a part on the local replica. That of a restore is read back.
 pub(super) async fn serve(
     group: &Group,
     part: Import,
     deadline: Instant,
-) -> Result<(), ServeError> {
+) -> Result<v1::ImportArcResponse, ServeError> {
+    let ImportKind::Restore { revision } = part.kind else {
+        propose(group, part, deadline).await?;
+        return Ok(v1::ImportArcResponse::default());
+    };
+    // Apply would refuse it as well. The group or this node's map will catch up soon.
+    if group.settings_revision(part.keyspace) != revision {
+        return Err(ServeError::StaleRoute(group.descriptor()));
+    }
+    if part.records.is_empty() {
+        return Ok(v1::ImportArcResponse { version: propose(group, part, deadline).await? });
+    }
+    propose(group, part.clone(), deadline).await?;
+    let count = part.records.len();
+    let wrong = group.read_back(part, deadline).await.map_err(|error| {
+        // Any other error would claim that nothing was applied.
+        GroupError::Unknown(format!("the import was applied, but not read back: {error}"))
+    })?;
+    if wrong > 0 {
+        let message = format!(
+            "{wrong} of {count} imported records differ when the leader of shard {} reads them \
+             back: run coracle doctor, and test that node's disk and memory",
+            group.shard().0
+        );
+        return Err(Fault::new(Reason::Corruption, message).into());
+    }
+    Ok(v1::ImportArcResponse::default())
+}
+
+/// Proposes a part, and returns its entry's version once it is applied.
+async fn propose(group: &Group, part: Import, deadline: Instant) -> Result<u64, ServeError> {
     let unknown = |_| GroupError::Unknown("the import was not applied in time".to_owned());
     match timeout_at(deadline, group.import(part)).await.map_err(unknown)?? {
-        Outcome::Applied { .. } => Ok(()),
+        Outcome::Applied { version, .. } => Ok(version),
         Outcome::StaleRoute { descriptor } => Err(ServeError::StaleRoute(descriptor)),
         Outcome::ImportTooOld { oldest } => Err(ServeError::VersionGone { oldest }),
         Outcome::Locked { entity } => Err(locked(group.shard(), entity).into()),

@@ -90,9 +90,9 @@ impl Router {
             }
             ShardOp::Import(part) => {
                 self.check_writable(map, group, request.keyspace, Growth::Adds)?;
-                import::check_rule(map, group, request.keyspace)?;
-                Box::pin(import::serve(group, part, deadline)).await.map_err(to_fault)?;
-                Ok(Answer::ImportArc(v1::ImportArcResponse {}))
+                import::check_rule(map, group, &part)?;
+                let served = Box::pin(import::serve(group, part, deadline));
+                Ok(Answer::ImportArc(served.await.map_err(to_fault)?))
             }
             ShardOp::Commit(batch) => {
                 Box::pin(self.serve_commit(map, group, (batch, request.epoch), ctx)).await

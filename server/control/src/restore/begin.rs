@@ -20,9 +20,6 @@ use super::record::{KEYSPACE_ENTRIES_MAX, RESTORES_MAX, Restore, Restores, keysp
 
 /// Unfinished restores, which never leave the record. Beyond it: `CONFLICT`.
 pub(super) const UNFINISHED_MAX: usize = RESTORES_MAX / 2;
-/// Fences of earlier runs that a restore remembers, to refuse their requests. A run that is older
-/// has long stopped retrying.
-const EARLIER_FENCES_MAX: usize = 16;
 /// Size up to which a restore needs no check of the disks: less than one write buffer, and within
 /// the reserve of any node.
 const UNCHECKED_BYTES_MAX: u64 = 16 << 20;
@@ -103,8 +100,7 @@ pub(super) fn begin(
 
 /// Finds the restore that this run has already begun. Fails if the run is over.
 fn find_run(restores: &Restores, request: &BeginRestoreRequest) -> Result<Option<usize>, Fault> {
-    let has_run =
-        |it: &Restore| it.fence == request.fence || it.earlier_fences.contains(&request.fence);
+    let has_run = |it: &Restore| it.has_used(request.fence);
     let Some(index) = restores.list.iter().position(has_run) else { return Ok(None) };
     let restore = &restores.list[index];
     if !is_same_work(restore, request) {
@@ -301,9 +297,9 @@ fn new_restore(
 /// Makes the request's run the restore's only one.
 fn start_run(restore: &mut Restore, request: &BeginRestoreRequest, ctx: Context<'_>) {
     let previous = std::mem::replace(&mut restore.fence, request.fence);
-    let earlier = &mut restore.earlier_fences;
-    earlier.extend((previous != 0).then_some(previous));
-    earlier.drain(..earlier.len().saturating_sub(EARLIER_FENCES_MAX));
+    if previous != 0 {
+        restore.remember_fence(previous);
+    }
     // A time in the future would refuse every later request.
     restore.received_ms = ctx.call.received_ms.min(ctx.now_ms);
     restore.reported_ms = ctx.now_ms;

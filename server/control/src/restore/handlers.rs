@@ -122,6 +122,10 @@ impl RestoreControl {
         if !update::opens_keyspaces(&restores, request) {
             return Ok(0);
         }
+        self.fix_present_version().await
+    }
+
+    async fn fix_present_version(&self) -> Result<u64, Fault> {
         let unfixed = |why: String| {
             let message = format!("the keyspaces stay closed until all shards respond: {why}");
             Fault::new(Reason::NoQuorum, message)
@@ -143,8 +147,13 @@ impl RestoreControl {
         };
         let ctx = Context { call, responsive: &responsive, now_ms: self.records.now_ms() };
         let fence = self.records.new_request_id();
+        let readable_from = match request.closed {
+            true => 0,
+            false => self.stop_imports(&request, fence, ctx).await?,
+        };
         let changed = self.records.change_restores(|records, restores| {
-            let keyspace = update::set_closed(&mut records.map, restores, &request, fence, ctx)?;
+            let marks = (fence, readable_from);
+            let keyspace = update::set_closed(&mut records.map, restores, &request, marks, ctx)?;
             Ok((restores.pending_of(std::slice::from_ref(&keyspace)), keyspace))
         });
         let (map, (fences, keyspace)) = changed.await?;
@@ -153,6 +162,27 @@ impl RestoreControl {
             false => self.publish_opened(&map).await,
         }
         Ok(v1::SetKeyspaceClosedResponse { keyspace: Some(keyspace) })
+    }
+
+    /// Ends the imports of a restore into a keyspace that is about to open, and returns a version
+    /// above them all; 0 if no restore has closed it. The error is retryable.
+    async fn stop_imports(
+        &self,
+        request: &v1::SetKeyspaceClosedRequest,
+        fence: u64,
+        ctx: Context<'_>,
+    ) -> Result<u64, Fault> {
+        let stopped = self.records.change_restores(|records, restores| {
+            let keyspace = update::stop_imports(&mut records.map, restores, request, fence, ctx)?;
+            Ok(restores.pending_of(keyspace.as_slice()))
+        });
+        let (map, fences) = stopped.await?;
+        if fences.is_empty() {
+            return Ok(0);
+        }
+        let responsive = self.responsive_nodes().await?;
+        self.confirm_fences(&map, &fences, &responsive, 0).await?;
+        self.fix_present_version().await
     }
 
     /// Publishes a map with more patience than usual: clients do not retry `KEYSPACE_CLOSED`.

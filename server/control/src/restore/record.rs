@@ -24,6 +24,9 @@ pub(super) const RESTORES_MAX: usize = 32;
 pub(super) const KEYSPACE_ENTRIES_MAX: usize = 4 * KEYSPACES_MAX;
 /// Time without a report after which a restore shows as paused. Clients report every few seconds.
 pub(super) const PAUSED_AFTER_MS: u64 = 30_000;
+/// Fences of earlier runs that a restore remembers, to refuse their requests. A run that is older
+/// has long stopped retrying.
+const EARLIER_FENCES_MAX: usize = 16;
 
 /// One restore. See `peer::RestoreRecord` for the fields.
 ///
@@ -47,6 +50,17 @@ impl Restore {
 
     pub(super) fn has_ended(&self) -> bool {
         has_ended(self.job.state())
+    }
+
+    /// Returns whether a fence is that of its latest run, or one that it remembers.
+    pub(super) fn has_used(&self, fence: u64) -> bool {
+        self.fence == fence || self.earlier_fences.contains(&fence)
+    }
+
+    /// Remembers a fence that has closed one of its keyspaces, and that no run may use any more.
+    pub(super) fn remember_fence(&mut self, fence: u64) {
+        self.earlier_fences.push(fence);
+        self.earlier_fences.drain(..self.earlier_fences.len().saturating_sub(EARLIER_FENCES_MAX));
     }
 
     /// Returns whether the restore is unfinished and keeps this keyspace closed.

@@ -120,7 +120,7 @@ impl World {
     fn set_closed(&mut self, name: &str, closed: bool) -> Result<v1::Keyspace, Fault> {
         let request = v1::SetKeyspaceClosedRequest { name: name.to_owned(), closed };
         self.change(|records, restores, ctx| {
-            update::set_closed(&mut records.map, restores, &request, 99, ctx)
+            update::set_closed(&mut records.map, restores, &request, (99, 0), ctx)
         })
     }
 

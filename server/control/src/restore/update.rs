@@ -3,7 +3,7 @@
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use v1::{OperationState, RestoreStep, UpdateRestoreRequest};
 
 use super::checks::{
@@ -175,15 +175,61 @@ pub(super) fn cancel(restores: &mut Restores, id: u64, now_ms: u64) -> Option<v1
     Some(restore.job.clone())
 }
 
-/// Closes a keyspace under `fence` unless it is closed, or opens it. Returns the keyspace.
-/// [`Restores::settle`] then ends the restores that this disturbs.
-pub(super) fn set_closed(
+/// Prepares opening a keyspace that a restore may have filled in part by imports: gives it `fence`,
+/// and returns it. Returns `None` for any other keyspace.
+pub(super) fn stop_imports(
     map: &mut v1::ShardMap,
     restores: &mut Restores,
     request: &v1::SetKeyspaceClosedRequest,
     fence: u64,
     ctx: Context<'_>,
+) -> Result<Option<v1::Keyspace>, Fault> {
+    let index = check_request(map, restores, request, ctx)?;
+    let has_imports = formats::from_wire(map.active_version) >= formats::RESTORE_IMPORTS;
+    let keyspace = &mut map.keyspaces[index];
+    // No run writes before the closing is confirmed.
+    if !has_imports || restores.may_seem_open(keyspace) {
+        return Ok(None);
+    }
+    let closes = |it: &&mut Restore| !it.is_in_place() && it.has_used(keyspace.fence);
+    let Some(restore) = restores.list.iter_mut().find(closes) else { return Ok(None) };
+    // If the opening fails, the next attempt must recognize the keyspace.
+    restore.remember_fence(fence);
+    restores.set_fence(keyspace, fence, map.epoch);
+    Ok(Some(keyspace.clone()))
+}
+
+/// Closes a keyspace under `fence` unless it is closed, or opens it. Returns the keyspace. One that
+/// it opens is readable from `readable_from` at the earliest. [`Restores::settle`] then ends the
+/// restores that this disturbs.
+pub(super) fn set_closed(
+    map: &mut v1::ShardMap,
+    restores: &mut Restores,
+    request: &v1::SetKeyspaceClosedRequest,
+    (fence, readable_from): (u64, u64),
+    ctx: Context<'_>,
 ) -> Result<v1::Keyspace, Fault> {
+    let index = check_request(map, restores, request, ctx)?;
+    let keyspace = &mut map.keyspaces[index];
+    match (request.closed, keyspace.fence != 0) {
+        (true, false) => restores.set_fence(keyspace, fence, map.epoch),
+        (false, true) => {
+            keyspace.readable_from = keyspace.readable_from.max(readable_from);
+            keyspace.fence = 0;
+            keyspace.revision += 1;
+        }
+        _ => {}
+    }
+    Ok(keyspace.clone())
+}
+
+/// Checks that the caller may close or open a keyspace, and returns its index in the map.
+fn check_request(
+    map: &v1::ShardMap,
+    restores: &Restores,
+    request: &v1::SetKeyspaceClosedRequest,
+    ctx: Context<'_>,
+) -> Result<usize, Fault> {
     let name = &request.name;
     check_name(name)?;
     let index = map.keyspaces.iter().position(|keyspace| keyspace.name == *name);
@@ -195,14 +241,5 @@ pub(super) fn set_closed(
     } else if let Some(holder) = restores.list.iter().find(|restore| restore.holds(id)) {
         ctx.check_not_overtaken(holder)?;
     }
-    let keyspace = &mut map.keyspaces[index];
-    match (request.closed, keyspace.fence != 0) {
-        (true, false) => restores.set_fence(keyspace, fence, map.epoch),
-        (false, true) => {
-            keyspace.fence = 0;
-            keyspace.revision += 1;
-        }
-        _ => {}
-    }
-    Ok(keyspace.clone())
+    Ok(index)
 }

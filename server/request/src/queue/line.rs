@@ -1,8 +1,8 @@
 //! Keeps a queue's *line* on its leader: its first keys and its waiting workers.
 //!
 //! A line has one task, which scans and wakes workers. It is valid for one term and epoch, because
-//! the observation of keys is. The next call then begins another, whose first scans pass the
-//! queue's deleted keys once.
+//! the observation of keys is. A restore ends it too, since imports come in any order. The next call
+//! then begins another, whose first scans pass the queue's deleted keys once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,8 +69,8 @@ type LineName = (ShardId, u32, String);
 pub(super) struct Line {
     name: LineName,
     entity: Entity,
-    /// The term and epoch for which it is valid.
-    tenure: (u64, u64),
+    /// What [`tenure_of`] returns while it is valid.
+    tenure: (u64, u64, u64),
     state: Mutex<State>,
     /// Wakes the line's task.
     has_work: Notify,
@@ -108,12 +108,18 @@ impl Default for Lines {
     }
 }
 
-/// Returns the term and epoch in which a replica leads the owner of an entity.
-fn tenure_of(group: &Group, entity: Entity) -> Result<(u64, u64), ServeError> {
-    let term = group.leader_term()?;
+/// Returns the term and epoch in which a replica leads the owner of an entity, and the version of
+/// its keyspace's last restore.
+fn tenure_of(
+    router: &Router,
+    group: &Group,
+    entity: Entity,
+) -> Result<(u64, u64, u64), ServeError> {
+    let (term, map) = (group.leader_term()?, router.current_map()?);
+    let restored = map.keyspace_by_id(KeyspaceId(entity.keyspace)).map_or(0, |it| it.readable_from);
     let descriptor = group.descriptor();
     match descriptor.as_ref().filter(|it| it.owns(entity.keyspace, entity.position)) {
-        Some(owner) => Ok((term, owner.epoch)),
+        Some(owner) => Ok((term, owner.epoch, restored)),
         None => Err(ServeError::StaleRoute(descriptor)),
     }
 }
@@ -123,7 +129,7 @@ impl Attempt<'_> {
     pub(super) fn line(&self) -> Result<Arc<Line>, ServeError> {
         let (router, entity) = (self.router, self.entity);
         let name = (self.group.shard(), entity.keyspace, self.queue.to_owned());
-        let tenure = tenure_of(self.group, entity)?;
+        let tenure = tenure_of(router, self.group, entity)?;
         let mut lines = router.lines.by_name.lock();
         if let Some(line) = lines.get(&name).filter(|line| line.tenure >= tenure && line.touch()) {
             return Ok(line.clone());
@@ -246,7 +252,7 @@ impl Line {
     /// Returns the replica, while the line is valid.
     fn group(&self, router: &Router) -> Option<Arc<Group>> {
         let group = router.parts.host.group(self.name.0)?;
-        (tenure_of(&group, self.entity).ok()? == self.tenure).then_some(group)
+        (tenure_of(router, &group, self.entity).ok()? == self.tenure).then_some(group)
     }
 
     /// Wakes workers, and scans if that is needed. Returns the time until it must be called again,

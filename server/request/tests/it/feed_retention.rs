@@ -392,7 +392,9 @@ async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
         let record =
             |shard| v1::ImportRecord { key: key_on(shard).into(), version, ..Default::default() };
         let records = vec![record(1), record(3)];
-        let request = v1::ImportRequest { keyspace_id: 1, fence, position: base, is_base, records };
+        let (keyspace_id, position, is_restore) = (1, base, false);
+        let request =
+            v1::ImportRequest { keyspace_id, fence, position, is_base, records, is_restore };
         import(&nodes.one.router, &request, &RequestContext::internal(MINUTE / 6)).await
     };
     let standby = v1::ShardMap { role: v1::ClusterRole::Standby.into(), ..fenced(2, 7) };

@@ -16,6 +16,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Settings;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
+use coracle_server_request::import::import;
 use coracle_server_request::scan::Scan;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -155,6 +156,81 @@ async fn a_group_that_knows_a_newer_fence_refuses_the_old_one() {
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let refused = nodes.one.put(v1::PutRequest { route, ..request }).await.unwrap_err();
     assert_eq!((refused.reason, refused.outcome), (Reason::StaleRoute, Outcome::NotApplied));
+    nodes.stop().await;
+}
+
+/// Installs a map in which `fence` closes `default`, and gives the shards its revision.
+async fn close_for_imports(nodes: &Nodes, revision: u64, fence: u64) {
+    let mut map = fenced(1 + revision, fence);
+    map.keyspaces[1].revision = revision;
+    install(nodes, &map);
+    let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off: false };
+    for group in [&nodes.one, &nodes.two].into_iter().flat_map(|node| node.host.groups()) {
+        group.update_settings(vec![settings]).await.unwrap();
+    }
+}
+
+async fn restore(nodes: &Nodes, fence: u64, position: u64, keys: &[&str]) -> Result<u64, Fault> {
+    let record = |key: &&str| v1::ImportRecord {
+        key: key.to_string().into(),
+        value: "restored".into(),
+        ..Default::default()
+    };
+    let (records, is_base, is_restore) = (keys.iter().map(record).collect(), false, true);
+    let request =
+        v1::ImportRequest { keyspace_id: 1, fence, position, is_base, records, is_restore };
+    let ctx = RequestContext::internal(Duration::from_secs(10));
+    Ok(import(&nodes.one.router, &request, &ctx).await?.version)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_imports_under_its_fence_and_only_into_shards_with_records() {
+    let (nodes, near, far) = (Nodes::start().await, key_on(1), key_on(3));
+    let written = nodes.one.put(put(&far, "old")).await.unwrap().version;
+    close_for_imports(&nodes, 1, 7).await;
+    let first = restore(&nodes, 7, 0, &[]).await.unwrap() + 1;
+    assert!(first > written);
+    let quiet = nodes.one.host.group(ShardId(2)).unwrap();
+    let clock = quiet.clock();
+    restore(&nodes, 7, first, &[&near, &far]).await.unwrap();
+    assert_eq!(quiet.clock(), clock);
+    for (fence, version, keys, reason) in [
+        (8, first, &["a"][..], Reason::KeyspaceClosed),
+        (0, first, &["a"][..], Reason::InvalidArgument),
+        (7, 0, &["a"][..], Reason::InvalidArgument),
+        (7, u64::MAX, &["a"][..], Reason::InvalidArgument),
+        (7, first, &["a", "b", "a"][..], Reason::InvalidArgument),
+        (7, 1, &["a"][..], Reason::VersionGone),
+    ] {
+        assert_eq!(restore(&nodes, fence, version, keys).await.unwrap_err().reason, reason);
+    }
+    close_for_imports(&nodes, 2, 8).await;
+    assert!(restore(&nodes, 8, 0, &[]).await.unwrap() > first, "the next run lies above");
+    install(&nodes, &shard_map(4));
+    assert_closed(restore(&nodes, 8, first + 1, &["a"]).await);
+    assert_eq!(nodes.one.value(&far).await.as_deref(), Some("restored"));
+    assert_eq!(nodes.one.value("a").await, None);
+    drop(quiet);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_base_visits_all_shards_only_without_records() {
+    let nodes = Nodes::start().await;
+    close_for_imports(&nodes, 1, 7).await;
+    let mut standby = v1::ShardMap { role: v1::ClusterRole::Standby.into(), ..fenced(3, 7) };
+    standby.keyspaces[1].revision = 1;
+    install(&nodes, &standby);
+    let record = v1::ImportRecord { key: key_on(1).into(), version: 5, ..Default::default() };
+    let ctx = RequestContext::internal(Duration::from_secs(10));
+    for (records, shards) in [(vec![record], 1), (Vec::new(), 4)] {
+        let base = v1::ImportRequest { position: 9, is_base: true, ..Default::default() };
+        let request = v1::ImportRequest { keyspace_id: 1, fence: 7, records, ..base };
+        import(&nodes.one.router, &request, &ctx).await.unwrap();
+        let groups = [&nodes.one, &nodes.two].into_iter().flat_map(|node| node.host.groups());
+        assert_eq!(groups.filter(|group| group.threshold(1) == 9).count(), shards);
+    }
+    assert_eq!(restore(&nodes, 7, 0, &[]).await.unwrap_err().reason, Reason::NotAllowed);
     nodes.stop().await;
 }
 

@@ -90,8 +90,8 @@ async fn standby_imports_no_keyspace_that_a_split_knew_under_another_rule() {
         node.map.update_from_proto(&map).expect("a valid map");
     }
     for (keyspace_id, refusal) in [(1, None), (2, Some(Reason::Conflict)), (3, None)] {
-        let (position, is_base, records) = (1 << 16, true, Vec::new());
-        let request = v1::ImportRequest { keyspace_id, fence: 7, position, is_base, records };
+        let base = v1::ImportRequest { position: 1 << 16, is_base: true, ..Default::default() };
+        let request = v1::ImportRequest { keyspace_id, fence: 7, ..base };
         let ctx = RequestContext::internal(Duration::from_secs(10));
         let imported = import(&nodes.one.router, &request, &ctx).await;
         assert_eq!(imported.err().map(|fault| fault.reason), refusal, "keyspace {keyspace_id}");

@@ -85,8 +85,13 @@ impl DataPlane for Cluster {
 
 /// Starts a cluster that continues another one, and has the open keyspace `default`.
 async fn start_cluster() -> (Leader, Arc<Cluster>) {
+    start_cluster_at(first_map().active_version).await
+}
+
+async fn start_cluster_at(active_version: u32) -> (Leader, Arc<Cluster>) {
     let keyspaces = vec![v1::Keyspace { id: 1, ..keyspace("default") }];
-    let map = v1::ShardMap { keyspaces, continues: "lost".to_owned(), ..first_map() };
+    let continues = "lost".to_owned();
+    let map = v1::ShardMap { keyspaces, continues, active_version, ..first_map() };
     let cluster = Arc::new(Cluster::default());
     let (controller, _) = start_with(map, cluster.clone()).await;
     controller.plane.set_data_plane(cluster.clone());
@@ -245,6 +250,30 @@ async fn refusing_node_prevents_closing_but_not_opening() {
     assert_eq!(set_closed(false).await.unwrap().keyspace.unwrap().fence, 0);
     let refused = set_closed(true).await.unwrap_err();
     assert!(refused.reason == "CONFLICT" && refused.error.contains("node gone n3"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn half_filled_keyspace_opens_only_above_its_imports() {
+    let (controller, cluster) = start_cluster_at(coracle_proto::formats::RESTORE_IMPORTS).await;
+    let set_closed = async |closed: bool| {
+        let request = v1::SetKeyspaceClosedRequest { name: "default".to_owned(), closed };
+        send::<v1::SetKeyspaceClosedResponse>(&controller, call(Call::SetClosed, &request)).await
+    };
+    set_closed(true).await.unwrap();
+    let opened = set_closed(false).await.unwrap().keyspace.unwrap();
+    assert_eq!((opened.fence, opened.readable_from), (0, 0), "no restore has closed it");
+
+    begin(&controller, &request("default", 5)).await.unwrap();
+    cluster.is_leaderless.store(true, Ordering::SeqCst);
+    let failed = set_closed(false).await.unwrap_err();
+    assert!(failed.reason.is_empty(), "the calling node retries: {failed:?}");
+    let fence = recorded_map(&controller).await.keyspaces[0].fence;
+    assert!(fence != 0 && fence != 5, "the run is shut out");
+    assert_eq!(jobs(&controller, 1).await[0].state(), OperationState::Cancelled);
+
+    cluster.is_leaderless.store(false, Ordering::SeqCst);
+    let opened = set_closed(false).await.unwrap().keyspace.unwrap();
+    assert_eq!((opened.fence, opened.readable_from), (0, 1));
 }
 
 #[tokio::test]
