@@ -1,10 +1,11 @@
 //! Implements `coracle standby`, a client that fills a standby from a bucket and changes the roles
 //! of clusters. `standby.proto` gives the order of its calls.
 //!
-//! A `follower` imports the `base`s and `deltas` of its `origin`, as far as the `markers` allow.
-//! `sweep` deletes what a base lacks, and `stored` keeps in the standby what a promotion needs
-//! without the bucket. `follow` runs a follower as a service. `promote` runs its `checks`, the last
-//! follower, and its `own_backup`. `decide` has their decisions.
+//! A `follower` imports the `base`s and `deltas` of its `origin`, as far as the `markers` allow,
+//! and holds one `checked_delta` at a time. `sweep` deletes what a base lacks, and `stored` keeps
+//! in the standby what a promotion needs without the bucket. `follow` runs a follower as a service.
+//! `promote` runs its `checks`, the last follower, and its `own_backup`. `decide` has their
+//! decisions.
 //!
 //! - An import reads nothing, so repeating it is harmless.
 //! - The position names a delta or base before its first write, so a torn state never opens.
@@ -19,6 +20,7 @@ mod stored;
 mod sweep;
 mod erase;
 mod base;
+mod checked_delta;
 mod deltas;
 mod status;
 mod follow;

@@ -1,29 +1,27 @@
-//! Imports a base, a few arcs at a time.
+//! Imports a base by loads, which the nodes run if they can read the backup.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
-use coracle_backup::data::Record;
-use coracle_backup::manifest::ArcEntry;
+use coracle_backup::load::data_file;
+use coracle_backup::manifest::{ArcEntry, Manifest};
 use coracle_proto::v1;
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
 
 use crate::failure::Failure;
+use crate::loads::{Load, Loader, base_files};
 use crate::output::bytes;
 
 use super::decide::{self, FollowerPosition, Importing, Kept};
 use super::follower::StandbyFollower;
-use super::stop::{Stop, fetch};
+use super::stop::{OUTAGE_MAX, Stop};
 
-/// Arcs that are imported at once, each with one file in memory. They load different shards.
-const ARCS_AT_ONCE: usize = 4;
-
-/// Bytes of records that are decoded before they are sent: about one call.
-const CHUNK_BYTES: usize = 900 << 10;
-
-/// Memory of a record or change besides its key and value.
-pub(super) const RECORD_BYTES: usize = 96;
+/// Minimum interval between the positions of a base, each of which is a write of the meta group.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 impl StandbyFollower<'_> {
     /// Imports a base or the rest of it, and deletes the keys that it lacks.
@@ -43,19 +41,9 @@ impl StandbyFollower<'_> {
         self.mirror(decide::mirror_step(&state, &self.standby, false)).await?;
         let keyspaces = decide::imported(&state, &decide::record_of(&self.standby).deleted);
         for id in &keyspaces {
-            self.import(*id, version, true, Vec::new()).await?;
+            self.announce_base(*id, version).await?;
         }
-        let mut arcs = importing.arcs.min(manifest.arcs.len());
-        for group in manifest.arcs[arcs..].chunks(ARCS_AT_ONCE) {
-            let done: u64 = manifest.arcs[..arcs].iter().map(ArcEntry::bytes).sum();
-            let (done, all, time) =
-                (bytes(done), bytes(manifest.bytes()), decide::time_of(version));
-            self.activity.set(&format!("importing the base of {time}: {done} of {all}"));
-            try_join_all(group.iter().map(|arc| self.import_arc(&base, arc, &keyspaces))).await?;
-            arcs += group.len();
-            let importing = Some(Importing { arcs, ..importing });
-            self.record(FollowerPosition { importing, ..self.position.clone() }).await?;
-        }
+        self.load_files(&base, &keyspaces, importing).await?;
         if importing.sweeps {
             self.activity.set("deleting the keys that the base lacks");
             self.sweep(&base, &keyspaces).await?;
@@ -75,32 +63,67 @@ impl StandbyFollower<'_> {
         .await
     }
 
-    async fn import_arc(
-        &self,
+    /// Loads the files after those that are done, and records how far it has come.
+    async fn load_files(
+        &mut self,
         base: &Base,
-        arc: &ArcEntry,
         keyspaces: &BTreeSet<u32>,
+        mut importing: Importing,
     ) -> Result<(), Stop> {
-        let position = base.manifest().version;
-        let (mut chunk, mut chunk_keyspace, mut size) = (Vec::new(), 0, 0);
-        for file in fetch(|| base.files(arc)).await? {
-            for record in fetch(|| base.read(&file)).await? {
-                let Record { keyspace, key, value, version, expires_at_ms } = record?;
-                if !keyspaces.contains(&keyspace) {
+        let (manifest, origin, activity) = (base.manifest(), self.origin, self.activity);
+        let (earlier, arcs) = manifest.arcs.split_at(importing.arcs.min(manifest.arcs.len()));
+        let earlier_bytes: u64 = earlier.iter().map(ArcEntry::bytes).sum();
+        let (time, all) = (decide::time_of(manifest.version), bytes(manifest.bytes()));
+        let request = self.load_request(manifest, keyspaces);
+        let loads = base_files(base.clone(), arcs.to_vec(), importing.files).map(|file| {
+            let file = file?;
+            let request = v1::LoadRequest { file: Some(data_file(&file)), ..request.clone() };
+            Ok::<_, Stop>((file.bytes(), Load::File(request)))
+        });
+        let (cluster, note) = (Arc::new(self.client.clone()), |text: &str| activity.note(text));
+        let loader =
+            Loader::new(cluster, origin.bucket.clone(), origin.keys.clone(), OUTAGE_MAX, &note);
+        let (mut loaded, mut recorded_at) = (std::pin::pin!(loader.run(loads)), Instant::now());
+        loop {
+            let done = bytes(earlier_bytes + importing.bytes);
+            activity.set(&format!("importing the base of {time}: {done} of {all}"));
+            let next = loaded.try_next().await;
+            if let Ok(Some((file_bytes, _))) = &next {
+                importing.files += 1;
+                importing.bytes += file_bytes;
+                if recorded_at.elapsed() < RECORD_INTERVAL {
                     continue;
                 }
-                if !chunk.is_empty() && (keyspace != chunk_keyspace || size >= CHUNK_BYTES) {
-                    self.import(chunk_keyspace, position, true, std::mem::take(&mut chunk)).await?;
-                    size = 0;
-                }
-                chunk_keyspace = keyspace;
-                size += key.len() + value.len() + RECORD_BYTES;
-                chunk.push(v1::ImportRecord { key, version, value, expires_at_ms, deleted: false });
+            }
+            // Also before an error, so that another attempt does not load the same files again.
+            if self.position.importing != Some(importing) {
+                let importing = Some(importing);
+                self.record(FollowerPosition { importing, ..self.position.clone() }).await?;
+                recorded_at = Instant::now();
+            }
+            if next?.is_none() {
+                return Ok(());
             }
         }
-        if chunk.is_empty() {
-            return Ok(());
+    }
+
+    /// Returns what all loads of a base have in common. Its records keep their versions.
+    fn load_request(&self, manifest: &Manifest, keyspaces: &BTreeSet<u32>) -> v1::LoadRequest {
+        let keyspace = |keyspace: &v1::Keyspace| v1::LoadKeyspace {
+            source_id: keyspace.id,
+            target_id: keyspace.id,
+            fence: self.fence,
+            entity_rule: keyspace.entity_rule,
+            erased: Vec::new(),
+        };
+        let imported = manifest.keyspaces.iter().filter(|it| keyspaces.contains(&it.id));
+        v1::LoadRequest {
+            url: self.origin.bucket.url().to_string(),
+            keyspaces: imported.map(keyspace).collect(),
+            hash_seed: manifest.hash_seed,
+            moment_version: manifest.version,
+            position: manifest.version,
+            ..Default::default()
         }
-        self.import(chunk_keyspace, position, true, chunk).await
     }
 }

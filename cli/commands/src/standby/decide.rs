@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Logged, State};
+use coracle_backup::erasures::version_ms;
 use coracle_backup::manifest::Manifest;
 use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::{self, ClusterRole};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::erasures::version_ms;
 use crate::failure::{Exit, Failure};
 use crate::output::timestamp;
 use crate::quote::printable;
@@ -89,8 +89,13 @@ impl Kept {
 #[serde(default)]
 pub(super) struct Importing {
     pub(super) version: u64,
-    /// The number of arcs that are done, in the manifest's order.
+    /// The number of arcs that a follower up to 0.5.0 has finished, in the manifest's order.
     pub(super) arcs: usize,
+    /// The number of the other arcs' files that are done, in the order of loads. A follower up to
+    /// 0.5.0 drops the field.
+    pub(super) files: u64,
+    /// Bytes of the keys and values in those files.
+    pub(super) bytes: u64,
     /// Whether the standby had keys before, some of which the base may lack.
     pub(super) sweeps: bool,
 }
@@ -156,7 +161,7 @@ impl FollowerPosition {
     /// Begins or continues the import of a base.
     pub(super) fn begin_base(&mut self, base: &BaseName) -> Importing {
         let version = base.version;
-        let new = Importing { version, arcs: 0, sweeps: self.reach != 0 };
+        let new = Importing { version, sweeps: self.reach != 0, ..Importing::default() };
         let importing = self.importing.filter(|it| it.version == version).unwrap_or(new);
         (self.importing, self.reach, self.changed) = (Some(importing), version, Some(version));
         self.series.clone_from(&base.series);

@@ -1,47 +1,31 @@
 //! Imports the backup deltas after the standby's position, each as a whole.
 
-use std::collections::BTreeMap;
-
 use coracle_backup::Error;
-use coracle_backup::delta::{Change, Changes, DeltaName, State};
-use coracle_proto::v1;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use coracle_backup::delta::{Delta, DeltaName, State};
+use coracle_backup::erasures::version_ms;
+use futures_util::TryStreamExt;
 
 use crate::admin::progress::now_ms;
-use crate::backup::erasures::version_ms;
 use crate::quote::printable;
 
-use super::base::RECORD_BYTES;
+use super::checked_delta::{CheckedDelta, Decoder, IMPORTS_AT_ONCE};
 use super::decide::{self, FollowerPosition, time_of};
 use super::follower::StandbyFollower;
 use super::markers::Route;
 use super::stop::{Stop, fetch};
 
-/// Memory for the changes of one delta, several times what writers put into one. A delta is read
-/// before its first write, so damage leaves the standby whole. Beyond: it is imported in parts.
-const PENDING_BYTES_MAX: usize = 128 << 20;
-
-/// Records per import. Several such parts keep the shards busy.
-const PART_RECORDS: usize = 4_096;
-
-/// Imports in flight.
-const PARTS_AT_ONCE: usize = 8;
-
 /// Interval at which all shards learn the position. One without changes would otherwise keep its
 /// history for ever. It costs each shard a log entry per keyspace.
 const RELEASE_INTERVAL_MS: u64 = 300_000;
-
-/// Records that were read and not yet imported, by keyspace.
-type Pending = BTreeMap<u32, Vec<v1::ImportRecord>>;
 
 impl StandbyFollower<'_> {
     /// Imports deltas up to the newest. Fails with [`Stop::Blocked`] if only a base leads further.
     pub(super) async fn import_deltas(&mut self, route: &Route) -> Result<(), Stop> {
         let series = self.origin.series(&self.position.series);
         let chain = route.chain(self.origin, &self.position).await?;
-        let mut changes = series.changes(&chain, None);
-        for name in &chain.links {
-            self.import_delta(*name, &mut changes).await?;
+        let mut deltas = series.deltas(&chain, None);
+        while let Some((delta, state)) = deltas.next().await? {
+            self.import_delta(delta, &state).await?;
         }
         match chain.hole {
             Some(Error::Invalid(why)) => Err(Stop::gap(printable(&why))),
@@ -68,52 +52,35 @@ impl StandbyFollower<'_> {
         Err(Stop::gap(format!("the backup has no deltas after {}", time_of(applied))))
     }
 
-    /// Imports the next delta of `changes`, which is `name`.
-    async fn import_delta(&mut self, name: DeltaName, changes: &mut Changes) -> Result<(), Stop> {
-        let (mut pending, mut size, mut keyspaces) = (Pending::new(), 0, None);
-        while let Some(batch) = changes.next().await? {
-            if keyspaces.is_none() {
-                if let Some(keyspace) = decide::gap(&batch.state, self.position.base) {
-                    let time = time_of(self.position.applied);
-                    let what = format!("the deltas of keyspace {keyspace} have a gap after {time}");
-                    return Err(Stop::gap(printable(&what)));
-                }
-                let deleted = decide::record_of(&self.standby).deleted;
-                keyspaces = Some(decide::imported(&batch.state, &deleted));
-            }
-            for Change { keyspace, key, value, version, expires_at_ms } in batch.changes {
-                if keyspaces.as_ref().is_some_and(|it| it.contains(&keyspace)) {
-                    let (deleted, value) = (value.is_none(), value.unwrap_or_default());
-                    size += key.len() + value.len() + RECORD_BYTES;
-                    let record = v1::ImportRecord { key, version, value, expires_at_ms, deleted };
-                    pending.entry(keyspace).or_default().push(record);
-                }
-            }
-            let is_complete = batch.complete_to >= name.to;
-            if is_complete || size >= PENDING_BYTES_MAX {
-                self.activity.set(&format!("following: at {}", time_of(name.to)));
-                let may_be_older = version_ms(name.to) <= self.position.base_completed_ms;
-                let step = decide::mirror_step(&batch.state, &self.standby, may_be_older);
-                let mut position = self.position.clone();
-                if let Some(version) = pending.values().flatten().map(|it| it.version).max() {
-                    position.change(version);
-                    position.reach = position.reach.max(name.to);
-                }
-                if decide::deletes_keyspace(&step, &self.standby) {
-                    position.change(name.to);
-                }
-                if position != self.position {
-                    self.record(position).await?;
-                }
-                self.mirror(step).await?;
-                self.import_pending(std::mem::take(&mut pending)).await?;
-                size = 0;
-            }
-            if is_complete {
-                return self.finish_delta(name, &batch.state).await;
-            }
+    /// Imports the delta that follows the position. It changes nothing unless all files are intact.
+    async fn import_delta(&mut self, delta: Delta, state: &State) -> Result<(), Stop> {
+        let (name, applied) = (delta.name, self.position.applied);
+        if let Some(keyspace) = decide::gap(state, self.position.base) {
+            let time = time_of(applied);
+            let what = format!("the deltas of keyspace {keyspace} have a gap after {time}");
+            return Err(Stop::gap(printable(&what)));
         }
-        Ok(())
+        let keyspaces = decide::imported(state, &decide::record_of(&self.standby).deleted);
+        let series = self.origin.series(&self.position.series);
+        let decoder = Decoder::new(series, name, applied, state, &keyspaces);
+        let checked = decoder.check(delta, &self.env).await?;
+        self.activity.set(&format!("following: at {}", time_of(name.to)));
+        let may_be_older = version_ms(name.to) <= self.position.base_completed_ms;
+        let step = decide::mirror_step(state, &self.standby, may_be_older);
+        let mut position = self.position.clone();
+        if let Some(version) = checked.highest {
+            position.change(version);
+            position.reach = position.reach.max(name.to);
+        }
+        if decide::deletes_keyspace(&step, &self.standby) {
+            position.change(name.to);
+        }
+        if position != self.position {
+            self.record(position).await?;
+        }
+        self.mirror(step).await?;
+        self.import_changes(checked).await?;
+        self.finish_delta(name, state).await
     }
 
     /// Records that the standby has all changes of a delta.
@@ -145,14 +112,14 @@ impl StandbyFollower<'_> {
         Ok(())
     }
 
-    async fn import_pending(&self, mut pending: Pending) -> Result<(), Stop> {
-        // The base may have a newer keyspace in place of one that the delta still names.
-        pending.retain(|id, _| self.standby.keyspaces.iter().any(|it| it.id == *id));
-        let kept = self.position.kept.from;
-        let parts = pending.iter().flat_map(|(id, records)| {
-            records.chunks(PART_RECORDS).map(move |records| (*id, records.to_vec()))
-        });
-        let imports = stream::iter(parts).map(|(id, part)| self.import(id, kept, false, part));
-        imports.buffer_unordered(PARTS_AT_ONCE).try_collect::<()>().await
+    async fn import_changes(&self, checked: CheckedDelta) -> Result<(), Stop> {
+        let import = |(id, records)| async move {
+            // The base may have a newer keyspace in place of one that the delta still names.
+            if self.standby.keyspaces.iter().all(|it| it.id != id) {
+                return Ok(());
+            }
+            self.import(id, self.position.kept.from, false, records).await
+        };
+        checked.imports(self.env.clone()).try_for_each_concurrent(IMPORTS_AT_ONCE, import).await
     }
 }

@@ -2,11 +2,10 @@
 //! They are known if the backup goes on beyond damage or a gap.
 
 use coracle_backup::delta::State;
+use coracle_backup::erasures::{Erased, Erasures, version_ms};
 use coracle_backup::manifest::Manifest;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
-
-use crate::backup::erasures::{Erased, Erasures, version_ms};
 
 use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};

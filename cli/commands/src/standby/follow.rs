@@ -13,7 +13,7 @@ use coracle_proto::v1::change_standby_request::Step;
 use tokio::time::{Instant, sleep};
 
 use crate::args::{FollowArgs, Global};
-use crate::backup::source::Location;
+use crate::backup::source;
 use crate::context::{EnvVars, Target, resolve};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
@@ -55,7 +55,7 @@ pub(super) async fn run(
     if args.dry_run {
         let standby = state_of(&client).await?;
         require_standby(&standby)?;
-        let origin = Origin::new(Location::open(&args.location).await?, &standby)?;
+        let origin = Origin::new(source::locate(&args.location).await?, &standby)?;
         let plan = Plan::read("follow", &origin, &standby, false).await?;
         return output.item("StandbyPlan", &plan, || plan.text());
     }
@@ -125,7 +125,7 @@ impl Service<'_> {
     async fn origin(&self, standby: &v1::StandbyState) -> Result<Origin, Stop> {
         self.target.check_one_cluster(self.client).await?;
         require_standby(standby)?;
-        let backup = Location::open(&self.args.location).await.map_err(|it| match it.exit {
+        let backup = source::locate(&self.args.location).await.map_err(|it| match it.exit {
             // A folder that is not mounted looks empty.
             Exit::Unreachable | Exit::Failed => Stop::Outage(it),
             _ => Stop::Failed(it),
@@ -161,6 +161,7 @@ impl Service<'_> {
             }
         };
         tokio::select! {
+            biased;
             stop = importing => Err(stop),
             stop = self.report(fence) => Err(stop),
         }

@@ -8,6 +8,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 
 use crate::output::{Output, Progress};
+use crate::world::Environment;
 
 use super::decide::{self, FollowerPosition, STOPPED};
 use super::markers::Route;
@@ -29,6 +30,7 @@ pub(super) struct StandbyFollower<'a> {
     pub(super) client: &'a Client,
     pub(super) origin: &'a Origin,
     pub(super) activity: &'a Activity<'a>,
+    pub(super) env: Environment,
     pub(super) fence: u64,
     /// The result of the latest step.
     pub(super) standby: v1::StandbyState,
@@ -75,7 +77,7 @@ impl<'a> StandbyFollower<'a> {
         standby: &v1::StandbyState,
         attempt: u64,
     ) -> Result<StandbyFollower<'a>, Stop> {
-        let fence = crate::world::random_id().max(2);
+        let (env, fence) = (Environment::current(), crate::world::random_id().max(2));
         // Each base's own seed is compared before it is imported.
         let step = Step::Follow(v1::FollowStep {
             url: origin.bucket.url().to_string(),
@@ -89,6 +91,7 @@ impl<'a> StandbyFollower<'a> {
             client,
             origin,
             activity,
+            env,
             fence,
             standby,
             position,
@@ -187,6 +190,12 @@ impl<'a> StandbyFollower<'a> {
         Ok(())
     }
 
+    /// Tells all shards that their change logs lack a keyspace's changes up to `version`. Imports
+    /// with records reach only the shards of those.
+    pub(super) async fn announce_base(&self, keyspace_id: u32, version: u64) -> Result<(), Stop> {
+        self.import(keyspace_id, version, true, Vec::new()).await
+    }
+
     /// Writes records of one keyspace. See `ImportRequest` for `position` and `is_base`.
     pub(super) async fn import(
         &self,
@@ -196,7 +205,8 @@ impl<'a> StandbyFollower<'a> {
         records: Vec<v1::ImportRecord>,
     ) -> Result<(), Stop> {
         let (admin, fence) = (self.client.admin(), self.fence);
-        let request = v1::ImportRequest { keyspace_id, fence, position, is_base, records };
+        let request =
+            v1::ImportRequest { keyspace_id, fence, position, is_base, records, is_restore: false };
         call("import records", || admin.import(request.clone())).await
     }
 }

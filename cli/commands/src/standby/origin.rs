@@ -6,11 +6,12 @@ use std::time::Duration;
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName};
 use coracle_backup::delta::{DeltaName, Series, State};
+use coracle_backup::location::Location;
 use coracle_backup::{Bucket, BucketUrl, Keys, layout};
 use coracle_proto::v1;
 use tokio::time::timeout;
 
-use crate::backup::source::{self, Location};
+use crate::backup::source;
 use crate::failure::{Exit, Failure};
 use crate::quote::printable;
 

@@ -10,7 +10,7 @@ use coracle_proto::v1::change_standby_request::Step;
 use tokio::time::{Instant, sleep};
 
 use crate::args::{Global, PromoteArgs};
-use crate::backup::source::{Location, parse_url};
+use crate::backup::source::{self, parse_url};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::{admin, prompt};
@@ -127,7 +127,7 @@ async fn open_origin(
     url: &BucketUrl,
     standby: &v1::StandbyState,
 ) -> Result<Origin, Failure> {
-    let opened = Location::open(&args.location).await;
+    let opened = source::locate(&args.location).await;
     let failure = match opened.and_then(|backup| Origin::new(backup, standby)) {
         Ok(origin) => return Ok(origin),
         Err(failure) => failure,
@@ -148,7 +148,7 @@ async fn put_late_marker(args: &PromoteArgs, promoted: &v1::StandbyState, output
         return;
     }
     let putting = async {
-        let origin = Origin::new(Location::open(&args.location).await?, promoted)?;
+        let origin = Origin::new(source::locate(&args.location).await?, promoted)?;
         origin.put_marker(&promoted.cluster_id, &FollowerPosition::of(&record_of(promoted))?).await
     };
     match putting.await {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_backup::erasures::version_ms;
 use coracle_proto::v1::{self, ClusterRole};
 use serde::Serialize;
 
 use crate::admin;
 use crate::admin::progress::now_ms;
 use crate::args::Global;
-use crate::backup::erasures::version_ms;
 use crate::failure::Failure;
 use crate::output::{Output, duration};
 use crate::quote::printable;

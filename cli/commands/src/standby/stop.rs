@@ -11,11 +11,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::source;
 use crate::failure::{Exit, Failure};
+use crate::loads::LoadError;
 use crate::outage::Outage;
 
 /// How long one call is repeated: an election or a node's restart. Beyond: `follow` reports the
 /// outage and continues from its position, and the other commands fail.
-const OUTAGE_MAX: Duration = Duration::from_secs(30);
+pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 /// Pause before a call is repeated. It is short, because writes may be waiting for a promotion.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -66,6 +67,15 @@ impl From<BucketError> for Stop {
             BucketError::Unavailable { .. } => Stop::Outage(failure),
             BucketError::Missing { .. } | BucketError::Damaged { .. } => Stop::gap(failure.what),
             _ => Stop::Failed(failure),
+        }
+    }
+}
+
+impl From<LoadError> for Stop {
+    fn from(error: LoadError) -> Stop {
+        match error {
+            LoadError::Bucket(error) => error.into(),
+            LoadError::Cluster(error) => Stop::call("import records", &error),
         }
     }
 }

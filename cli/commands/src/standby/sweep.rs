@@ -5,12 +5,12 @@ use std::io;
 
 use bytes::Bytes;
 use coracle_backup::base::Base;
+use coracle_backup::erasures::Erased;
+use coracle_backup::last_changes::Collector;
 use coracle_client::KeyValue;
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
 
-use crate::backup::erasures::Erased;
-use crate::backup::last_changes::Collector;
 use crate::failure::{Exit, Failure};
 
 use super::follower::StandbyFollower;
@@ -72,6 +72,9 @@ impl StandbyFollower<'_> {
 
     /// Deletes all keys of a keyspace whose changes the deltas no longer hold.
     pub(super) async fn empty(&self, id: u32) -> Result<(), Stop> {
+        if self.standby.keyspaces.iter().any(|it| it.id == id) {
+            self.announce_base(id, self.position.applied).await?;
+        }
         self.delete_others(id, self.position.applied, true, |_| Ok(false)).await
     }
 

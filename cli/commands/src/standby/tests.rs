@@ -6,7 +6,7 @@ use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Logged, State};
 use coracle_proto::v1::{self, ClusterRole};
 
-use super::decide::{self, FollowerPosition, Kept};
+use super::decide::{self, FollowerPosition, Importing, Kept};
 use super::status::StandbyView;
 
 fn base(version: u64, complete: bool) -> BaseName {
@@ -102,6 +102,22 @@ fn a_recorded_position_stays_readable() {
         FollowerPosition::of(&v1::StandbyRecord::default()),
         Ok(FollowerPosition::default())
     );
+}
+
+#[test]
+fn a_base_goes_on_after_the_arcs_of_an_earlier_release_and_its_own_files() {
+    let json = r#"{"reach":20,"importing":{"version":20,"arcs":4,"sweeps":false}}"#;
+    let mut record = v1::StandbyRecord { position: json.into(), ..Default::default() };
+    let mut position = FollowerPosition::of(&record).unwrap();
+    let begun = position.begin_base(&base(20, true));
+    assert_eq!(begun, Importing { version: 20, arcs: 4, ..Importing::default() });
+    let later = Importing { files: 3, bytes: 9, ..begun };
+    position.importing = Some(later);
+    record.position = position.encode_after(&record).into();
+    let mut position = FollowerPosition::of(&record).unwrap();
+    assert_eq!(position.begin_base(&base(20, true)), later);
+    let other = Importing { version: 30, sweeps: true, ..Importing::default() };
+    assert_eq!(position.begin_base(&base(30, true)), other);
 }
 
 #[test]
