@@ -48,7 +48,7 @@ impl ImportService for ImportApi {
         let (ctx, asked) = (RequestContext::from_metadata(request.metadata())?, request.get_ref());
         // The node's credentials read every keyspace of a backup, so a grant on one is not enough.
         let (need, caller) = (Need::cluster(Role::Admin), Caller::of(&request)?);
-        let act = self.1.run(asked, &caller, ctx);
+        let act = self.1.run(asked, caller, ctx);
         Ok(Response::new(caller.administer(&need, &Audited(asked), act).await?))
     }
 }
