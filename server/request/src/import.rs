@@ -251,6 +251,13 @@ pub(super) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result
     }
 }
 
+/// Refuses a version from the future, which the sending node lets pass while its clock is wrong.
+pub(super) fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
+    router.parts.clock.check()?;
+    let read = v1::ReadOptions { at_version: part.highest_version(), ..Default::default() };
+    router.check_read_version(&read).map_err(|_| GroupError::ClockOutOfBound.into())
+}
+
 /// Serves a part on the local replica. That of a restore is read back.
 pub(super) async fn serve(
     group: &Group,

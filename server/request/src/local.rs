@@ -91,6 +91,7 @@ impl Router {
             ShardOp::Import(part) => {
                 self.check_writable(map, group, request.keyspace, Growth::Adds)?;
                 import::check_rule(map, group, &part)?;
+                import::check_version(self, &part).map_err(to_fault)?;
                 let served = Box::pin(import::serve(group, part, deadline));
                 Ok(Answer::ImportArc(served.await.map_err(to_fault)?))
             }

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{ShardId, fenced_name};
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -211,6 +211,30 @@ async fn a_restore_imports_under_its_fence_and_only_into_shards_with_records() {
     assert_eq!(nodes.one.value(&far).await.as_deref(), Some("restored"));
     assert_eq!(nodes.one.value("a").await, None);
     drop(quiet);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_refuses_an_import_from_the_future() {
+    let nodes = Nodes::start().await;
+    close_for_imports(&nodes, 1, 7).await;
+    let present = restore(&nodes, 7, 0, &[]).await.unwrap();
+    let ahead = present + HybridTime::at_ms(3_600_000).0;
+    for position in [ahead, u64::MAX] {
+        let part = v1::ImportArcRequest {
+            shard: 1,
+            end: 1 << 62,
+            keyspace: fenced_name("default", 7),
+            position,
+            records: vec![v1::ImportRecord { key: key_on(1).into(), ..Default::default() }],
+            is_restore: true,
+            ..Default::default()
+        };
+        let ctx = RequestContext::internal(Duration::from_secs(2));
+        let fault = nodes.one.router.execute(Operation::ImportArc(part), &ctx).await.unwrap_err();
+        assert_eq!((fault.reason, fault.outcome), (Reason::ClockOutOfBound, Outcome::NotApplied));
+    }
+    assert!(restore(&nodes, 7, 0, &[]).await.unwrap() < ahead, "the shard's clock has stayed");
     nodes.stop().await;
 }
 
