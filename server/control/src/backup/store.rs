@@ -177,7 +177,12 @@ impl Records {
     ) -> Result<(Vec<v1::Keyspace>, BTreeSet<u64>), RecordsError> {
         let read = |state: &ReadView| {
             let (restores, _) = get::<peer::RestoreRecords>(state, RESTORES)?;
-            let fences = restores.restores.iter().map(|restore| restore.fence).collect();
+            let mut fences = BTreeSet::new();
+            for restore in restores.restores {
+                fences.insert(restore.fence);
+                // A failed `keyspace open` leaves a half filled keyspace under one of these.
+                fences.extend(restore.earlier_fences);
+            }
             Ok((records::read(state)?.map.keyspaces, fences))
         };
         self.read_as_leader(read).await

@@ -248,6 +248,17 @@ async fn record_restore(controller: &Leader, version: u64, state: OperationState
 }
 
 #[tokio::test]
+async fn every_fence_of_a_restore_marks_a_keyspace_as_partial() {
+    let (controller, _nodes) = start().await;
+    let restore = peer::RestoreRecord { fence: 5, earlier_fences: vec![6], ..Default::default() };
+    let record = peer::RestoreRecords { restores: vec![restore], ..Default::default() };
+    let write = put(Bytes::from_static(RESTORES), &record, None);
+    assert!(controller.records.commit(vec![write]).await.unwrap());
+    let (_, fences) = controller.records.load_keyspaces().await.unwrap();
+    assert_eq!(Vec::from_iter(fences), [5, 6]);
+}
+
+#[tokio::test]
 async fn a_paused_restore_is_reported_and_keeps_its_base() {
     let (controller, nodes) = start().await;
     let used = back_up_and_prune(&controller).await;
