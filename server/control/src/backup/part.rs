@@ -31,6 +31,9 @@ pub(super) const NODE_PARTS_MAX: usize = 4;
 const BACKUPS_MAX: usize = 2;
 /// Pause after a failed round or put.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Time in which a node must put each file for the controller: a full one at about 1 MiB/s. Beyond
+/// it the part fails, so that a node that is cut off from the bucket delays the delta little.
+const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for deleting files that no delta will list. Pruning takes those that remain.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -105,8 +108,7 @@ impl PartServer {
             name: "the node",
             on_wait: &|why| tracing::debug!(why, "a part of a delta waits"),
         };
-        let written = timeout(Duration::from_millis(part.timeout_ms), writer.write()).await;
-        let written = written.map_err(|_| "its bucket or a shard is too slow")?;
+        let written = writer.write().await;
         let Written { files, tally, gone, quiet_upto, .. } = written.map_err(|it| it.message)?;
         Ok(peer::PartWritten {
             files: files.iter().map(ChangeFile::to_json).collect(),
@@ -160,7 +162,8 @@ impl PartWriter<'_> {
         let (sender, receiver) = mpsc::channel(PAGES_MAX);
         let mut pages = Pages { receiver, pending: VecDeque::new() };
         let read = places.read(self.feed, part, &mut written.tally, sender);
-        let result = try_join(read, self.store(&mut pages, &mut written.files)).await;
+        let write = try_join(read, self.store(&mut pages, &mut written.files));
+        let result = self.within(Duration::from_millis(part.timeout_ms), write).await;
         match result {
             Ok(((), inline)) => written.inline = inline,
             Err(_) if written.tally.is_too_large() => {}
@@ -175,6 +178,19 @@ impl PartWriter<'_> {
             written.quiet_upto = later.quiet_upto(self.feed, part.search_upto).await?;
         }
         Ok(written)
+    }
+
+    /// Fails once `work` has taken `limit`. A part without a timeout has no such limits.
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        if self.part.timeout_ms == 0 {
+            return work.await;
+        }
+        let too_slow = |_| unusable("its bucket or a shard is too slow".to_owned());
+        timeout(limit, work).await.map_err(too_slow)?
     }
 
     /// Returns the encoding of a few changes. Puts more into files, which it adds to `files`.
@@ -200,7 +216,8 @@ impl PartWriter<'_> {
         while let Some((stored, file)) = built {
             files.push(file.clone());
             let next = self.build(name(files.len() as u32), pages);
-            built = try_join(next, self.put(&file.object.name, stored)).await?.0;
+            let put = self.within(PUT_TIMEOUT, self.put(&file.object.name, stored));
+            built = try_join(next, put).await?.0;
         }
         Ok(Vec::new())
     }

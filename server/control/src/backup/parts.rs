@@ -25,9 +25,11 @@ use super::span::Sizes;
 use super::state::BackupControl;
 use super::writers::{Part, Writers};
 
-/// Time for another node's part, enough for one of the expected size at 1 MiB/s. Beyond it, the part
-/// is repeated. The controller's own parts have no limit, so they outwait an outage of the bucket.
-const PART_TIMEOUT: Duration = Duration::from_secs(20);
+/// Shortest time for another node's part. Beyond its time, a part is repeated. The controller's own
+/// parts have no limit, so they outwait an outage of the bucket.
+const PART_TIMEOUT_MIN: Duration = Duration::from_secs(20);
+/// Bytes per second at which another node's part has time for the whole delta.
+const PART_RATE_MIN: u64 = 1 << 20;
 /// Time for which a node gets no parts after one has failed there.
 const AVOID_TIME: Duration = Duration::from_secs(60);
 
@@ -60,6 +62,7 @@ impl Parts<'_> {
         if !is_sole {
             whole.search_upto = 0;
         }
+        whole.timeout_ms = part_timeout(expected_bytes, &self.sizes).as_millis() as u64;
         let (cores, mut running) = (Semaphore::new(NODE_PARTS_MAX), FuturesUnordered::new());
         for Part { node, arcs } in parts {
             let part = WritePart { arcs, ..whole.clone() };
@@ -135,7 +138,7 @@ impl Parts<'_> {
         inline_bytes_max: Option<u64>,
     ) -> Result<Written, Fault> {
         let writer = PartWriter {
-            part,
+            part: &WritePart { timeout_ms: 0, ..part.clone() },
             inline_bytes_max,
             feed: &**self.control.started_feed()?,
             bucket: self.bucket,
@@ -148,9 +151,9 @@ impl Parts<'_> {
     }
 
     async fn write_there(&self, node: NodeId, part: &WritePart) -> Result<Written, String> {
-        let part = WritePart { timeout_ms: PART_TIMEOUT.as_millis() as u64, ..part.clone() };
+        let within = Duration::from_millis(part.timeout_ms);
         let answer: peer::PartWritten =
-            self.control.nodes.ask(node, Kind::WritePart(part), PART_TIMEOUT).await?;
+            self.control.nodes.ask(node, Kind::WritePart(part.clone()), within).await?;
         let written = Written::from_proto(answer).map_err(|error| error.to_string())?;
         if !self.bucket.url().is_folder() {
             return Ok(written);
@@ -167,5 +170,25 @@ impl Parts<'_> {
             }
         }
         Ok(written)
+    }
+}
+
+/// Returns the time for another node's part. Parts are divided by arcs, so the one with a busy shard
+/// may have nearly all of the delta.
+fn part_timeout(expected_bytes: u64, sizes: &Sizes) -> Duration {
+    Duration::from_secs(expected_bytes.min(sizes.delta) / PART_RATE_MIN).max(PART_TIMEOUT_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::formats;
+
+    use super::*;
+
+    #[test]
+    fn a_part_has_time_for_a_whole_delta_of_a_backlog() {
+        let sizes = Sizes::of(formats::DELTA_PARTS, false);
+        let seconds = [0, 17, 200, 9_000].map(|mib| part_timeout(mib << 20, &sizes).as_secs());
+        assert_eq!(seconds, [20, 20, 200, 256]);
     }
 }

@@ -16,7 +16,7 @@ use coracle_proto::reason::Fault;
 use coracle_proto::{formats, v1};
 use coracle_raft::clock::HybridTime;
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, ready};
+use futures_util::future::{BoxFuture, pending, ready};
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -40,6 +40,8 @@ struct Shards {
     reshape: bool,
     /// Whether they ignore the upper version, as release 0.5.0 does.
     are_old: bool,
+    /// Sent changes after which they stop answering.
+    stall_after: Option<u64>,
     pages: AtomicU64,
     /// Changes that were sent with their values.
     sent: AtomicU64,
@@ -98,6 +100,9 @@ impl ChangeFeed for Shards {
         upto: u64,
         keys_only: bool,
     ) -> BoxFuture<'static, Result<peer::ChangesResponse, Fault>> {
+        if self.stall_after.is_some_and(|changes| self.sent.load(SeqCst) >= changes) {
+            return pending().boxed();
+        }
         let KeyspaceArc { start, end, .. } = place.arc;
         let is_split = self.reshape && self.pages.fetch_add(1, SeqCst) % 3 == 1;
         let end = if is_split { start.wrapping_add(WIDTH / 2) } else { end };
@@ -242,6 +247,15 @@ async fn a_part_stops_once_its_delta_is_too_large() {
     let end = ask(&node, part).await.unwrap().tally.earlier_end(0).unwrap();
     assert!((150_000..300_000).contains(&end), "{end}");
     assert!(shards.sent.load(SeqCst) < CHANGES / 2);
+}
+
+#[tokio::test]
+async fn a_node_deletes_the_files_of_a_part_that_takes_too_long() {
+    let (node, nodes) = start().await;
+    node.plane.set_change_feed(Shards { stall_after: Some(100), ..Shards::default() }.fill(0, 1));
+    let error = ask(&node, WritePart { timeout_ms: 2_000, ..whole(CHANGES) }).await.unwrap_err();
+    assert!(error.contains("too slow"), "{error}");
+    assert!(nodes.buckets.calls() > 0 && nodes.buckets.objects().is_empty());
 }
 
 #[tokio::test]
