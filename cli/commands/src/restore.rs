@@ -1,17 +1,23 @@
-//! Implements `coracle restore`, an ordinary client that writes a backup's records to a cluster.
+//! Implements `coracle restore`, which brings a backup's records into a cluster.
 //!
-//! `prepare` chooses the moment, reads its backup deltas and refuses what cannot work, and `run`
-//! records the restore as a job. `copy` passes the records of `files` to `writer`; for `--exact`
-//! and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry over what
-//! refers to keyspaces by their ids.
+//! `prepare` chooses the moment, checks its backup deltas and refuses what cannot work, and `run`
+//! records the restore as a job. The records then take one of two ways:
+//!
+//! - `fill` has closed keyspaces filled by loads, first of the base and then of the changes from
+//!   `replay`. Their versions ascend, so they may arrive in any order, or twice.
+//! - `copy` passes the records of `files` to `writer`, whose writes are conditional, so that a
+//!   repeated or late one is harmless. The deltas are merged with the base first, so each key is
+//!   written once. This serves restores in place, dry runs, and clusters that have no loads yet.
+//!
+//! For `--exact` and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry
+//! over what refers to keyspaces by their ids.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
-//! - The deltas are merged with the base before anything is written, so each key is written once.
-//! - Every write is conditional, so repeating one is harmless, and so is one that arrives late.
+//! - A restore ends on the way on which it began.
 //! - A closed keyspace opens only after every record was read back and found equal.
 
-mod task;
-mod retry;
+mod pacer;
+mod stop;
 mod decide;
 mod position;
 mod plan;
@@ -20,6 +26,8 @@ mod files;
 mod key_index;
 mod writer;
 mod copy;
+mod replay;
+mod fill;
 mod sweep;
 mod control;
 mod policy;
@@ -33,25 +41,22 @@ use coracle_proto::limits::check_keyspace_name;
 
 use crate::admin;
 use crate::args::{Addressing, Global, RestoreArgs};
-use crate::backup::source::Location;
+use crate::backup::source;
 use crate::data::decode;
 use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::prompt;
+use crate::world::Environment;
 
 use plan::{Mode, Options, Plan};
 
 /// Runs `coracle restore`. It handles Ctrl-C itself, in order to pause the job.
 pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<(), Failure> {
     let options = options(&args)?;
-    let mut interrupt = pin!(async {
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    });
+    let mut interrupt = pin!(Environment::current().interrupted());
     let preparing = async {
-        let backup = Location::open(&args.source.location).await?;
+        let backup = source::locate(&args.source.location).await?;
         let (_, client) = admin::client(global).await?;
         let prepared = prepare::prepare(&client, &client, &backup, &options, output).await?;
         if options.deletes_new_keys() && !options.dry_run && !args.yes {

@@ -2,21 +2,25 @@
 //! has no jobs, fences or access policy, and implements it for real clusters.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_backup::erasures::Known;
 use coracle_client::admin::access::Grant;
 use coracle_client::admin::{
     BeginRestore, Job, JobKind, OperationId, OperationState, RestoreStep, UpdateRestore,
 };
 use coracle_client::{Client, Error, ErrorKind, Keyspace};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::v1;
 use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::{formats, v1};
 
-use crate::backup::erasures::Known;
 use crate::failure::Failure;
+use crate::loads::Cluster;
+use crate::retries::call;
 
-use super::retry::{Stop, call};
+use super::position::RestorePosition;
+use super::stop::Stop;
 
 /// A restore that the cluster has recorded.
 pub(super) struct Recorded {
@@ -25,6 +29,16 @@ pub(super) struct Recorded {
     pub(super) position: Bytes,
     /// The ids of its keyspaces by name, which a node's map may still lack.
     pub(super) ids: BTreeMap<String, u32>,
+}
+
+impl Recorded {
+    /// Decodes the position; `None` if the restore has written nothing.
+    pub(super) fn decode_position(&self) -> Result<Option<RestorePosition>, Failure> {
+        RestorePosition::decode(&self.position).map_err(|error| {
+            let what = format!("cannot read the position of restore {}: {error}", self.id);
+            Failure::failed(what).next("continue it with the release that began it")
+        })
+    }
 }
 
 /// The controller's part in a restore.
@@ -37,6 +51,16 @@ pub(super) trait Control {
 
     /// Records the progress or the end of a restore.
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop>;
+
+    /// Returns whether the cluster's active version has loads.
+    async fn has_loads(&self) -> Result<bool, Failure>;
+
+    /// Returns the cluster that loads fill.
+    fn cluster(&self) -> Arc<dyn Cluster>;
+
+    /// Shuts earlier runs out of a closed keyspace. Returns a version at or above all that it
+    /// holds.
+    async fn restore_version(&self, keyspace_id: u32, fence: u64) -> Result<u64, Failure>;
 
     /// Lists the cluster's erasures; `None` if the caller may not.
     async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure>;
@@ -97,6 +121,23 @@ impl Control for Client {
             ErrorKind::Conflict => Stop::Superseded(error.display_as_change().to_string()),
             _ => Failure::change(format!("update restore {}", update.id), &error).into(),
         })
+    }
+
+    async fn has_loads(&self) -> Result<bool, Failure> {
+        let diagnosis = self.admin().diagnosis();
+        let map = call(|| diagnosis.map_with_wire()).await;
+        let (_, map) = map.map_err(|error| Failure::call("read the shard map", &error))?;
+        Ok(map.active_version >= formats::RESTORE_IMPORTS)
+    }
+
+    fn cluster(&self) -> Arc<dyn Cluster> {
+        Arc::new(self.clone())
+    }
+
+    async fn restore_version(&self, keyspace_id: u32, fence: u64) -> Result<u64, Failure> {
+        let admin = self.admin();
+        let version = call(|| admin.restore_version(keyspace_id, fence)).await;
+        version.map_err(|error| Failure::call("choose the version of the restored keys", &error))
     }
 
     async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure> {

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_backup::erasures::version_ms;
 use coracle_client::{Entry, Version};
 use coracle_proto::limits::{CLOCK_BOUND, TTL_MAX};
-
-use crate::backup::erasures::version_ms;
 
 /// Time added to a time to live. It is computed by one node's clock and counted by another's, and
 /// must not end early.

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use coracle_backup::manifest::FileEntry;
+use coracle_backup::merge::Merged;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::backup::merge::Merged;
+use crate::retries::fetch;
 
 use super::plan::{PAGES_PER_FILE, Plan};
 use super::position::Cursor;
-use super::retry::{Stop, fetch};
-use super::task::spawn;
+use super::stop::Stop;
 
 /// Files, of 16 MiB each, that are downloaded before they are needed.
 const DOWNLOADS_AHEAD: usize = 3;
@@ -63,7 +63,7 @@ pub(super) fn base_downloads(
         })
         .map_ok(stream::iter)
         .try_flatten()
-        .map_ok(move |(next, file)| spawn(download(plan.clone(), next, file)))
+        .map_ok(move |(next, file)| plan.environment.spawn(download(plan.clone(), next, file)))
         .try_buffered(DOWNLOADS_AHEAD)
         .boxed()
 }

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::backup::scratch::Scratch;
+use coracle_backup::scratch::Scratch;
 
 /// Read buffer of one run: 32 MiB for the largest number of shards.
 const RUN_BUFFER_BYTES: usize = 8 << 10;

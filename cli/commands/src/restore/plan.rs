@@ -1,11 +1,14 @@
 //! Determines what a restore copies from one moment: its keyspaces, files and grants, and the
 //! fingerprint by which another run finds the same restore.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_backup::last_changes::LastChanges;
 use coracle_backup::manifest::{ArcEntry, FileEntry, Manifest};
+use coracle_backup::moment::Moment;
 use coracle_client::EntityRule;
 use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
@@ -14,14 +17,16 @@ use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
 use coracle_proto::{ring, v1};
 
 use crate::args::{At, SourceArgs};
-use crate::backup::last_changes::LastChanges;
-use crate::backup::moment::Moment;
 use crate::failure::Failure;
 use crate::quote::printable;
+use crate::world::Environment;
 
-/// Part of every fingerprint. It changes with the order of the files or the encoding of the
-/// position, so that no release continues a restore that it would misread.
+/// Part of the fingerprint. It changes with the order of the files that are copied, so that no
+/// release continues a restore that it would misread.
 const ORDER_VERSION: u32 = 1;
+
+/// The same for a restore of arcs, whose order leaves out the base's other arcs.
+const ARCS_ORDER_VERSION: u32 = 2;
 
 /// Pages of the last changes that count as one file: up to 8,192 keys. It decides the order of the
 /// files.
@@ -83,12 +88,32 @@ pub(super) struct Selected {
     pub(super) is_omitted: bool,
 }
 
+/// The deltas of a restore that loads them one by one.
+#[derive(Default)]
+pub(super) struct Replay {
+    /// The ids in the backup of the keyspaces whose changes count.
+    pub(super) keyspaces: BTreeSet<u32>,
+    /// Bytes of the keys and values of all changes, whatever their keyspace.
+    pub(super) bytes: u64,
+    /// Number of change files.
+    pub(super) files: u64,
+    /// Whether a change may be selected.
+    pub(super) has_changes: bool,
+    /// See [`Plan::deleted`].
+    pub(super) deleted: Vec<(String, u64)>,
+}
+
 /// The options, applied to one moment.
 pub(super) struct Plan {
     pub(super) options: Options,
     pub(super) moment: Moment,
-    /// The selected changes since the base, once they are read; `None` without deltas.
+    pub(super) environment: Environment,
+    /// Whether loads fill the keyspaces, instead of conditional writes.
+    pub(super) is_loaded: bool,
+    /// The selected changes since the base, if they are merged.
     pub(super) changes: Option<Arc<LastChanges>>,
+    /// The deltas, if they are replayed instead.
+    pub(super) replay: Option<Replay>,
     /// Sorted by their ids in the backup, like the records. Never empty.
     pub(super) keyspaces: Vec<Selected>,
 }
@@ -97,7 +122,15 @@ impl Plan {
     /// Selects the keyspaces. Fails if the moment lacks them.
     pub(super) fn new(options: Options, moment: Moment) -> Result<Plan, Failure> {
         let keyspaces = select(&moment, &options)?;
-        Ok(Plan { options, moment, changes: None, keyspaces })
+        Ok(Plan {
+            options,
+            moment,
+            environment: Environment::current(),
+            is_loaded: false,
+            changes: None,
+            replay: None,
+            keyspaces,
+        })
     }
 
     /// See [`Moment::manifest`].
@@ -125,7 +158,9 @@ impl Plan {
 
     /// Returns the name and last moment of each requested keyspace that was deleted since the base.
     pub(super) fn deleted(&self) -> Vec<(String, u64)> {
-        let mut deleted = self.changes.as_ref().map(|it| it.deleted.clone()).unwrap_or_default();
+        let merged = self.changes.as_ref().map(|it| &it.deleted);
+        let replayed = self.replay.as_ref().map(|it| &it.deleted);
+        let mut deleted = merged.or(replayed).cloned().unwrap_or_default();
         deleted.retain(|(name, _)| self.options.keyspace.as_ref().is_none_or(|it| it == name));
         deleted
     }
@@ -140,6 +175,11 @@ impl Plan {
     pub(super) fn needs_empty(&self, name: &str) -> bool {
         let is_filled = |it: &Selected| it.target.name == name && !it.is_omitted;
         !self.options.replace && self.keyspaces.iter().any(is_filled)
+    }
+
+    /// Returns the ids in the backup of the selected keyspaces whose keys it holds.
+    pub(super) fn filled_ids(&self) -> BTreeSet<u32> {
+        self.keyspaces.iter().filter(|it| !it.is_omitted).map(|it| it.source.id).collect()
     }
 
     /// Finds a selected keyspace by its id in the backup.
@@ -159,21 +199,28 @@ impl Plan {
         arcs.iter().any(|arc| arc.contains(position)).then_some(index)
     }
 
-    /// Returns the arcs with records of the selected keyspaces.
+    /// Returns the base's arcs that overlap the selected ones and have records of the selected
+    /// keyspaces.
     pub(super) fn arcs(&self) -> Vec<&ArcEntry> {
+        let wanted = &self.options.arcs;
         let is_needed = |arc: &&ArcEntry| {
-            arc.keyspaces.iter().any(|total| self.index_of(total.keyspace).is_some())
+            let (start, last) = (arc.start, arc.end.wrapping_sub(1));
+            let overlaps = |it: &ring::Arc| it.start().0 <= last && start <= it.last().0;
+            (wanted.is_empty() || wanted.iter().any(overlaps))
+                && arc.keyspaces.iter().any(|total| self.index_of(total.keyspace).is_some())
         };
         self.manifest().arcs.iter().filter(is_needed).collect()
     }
 
-    /// Returns the bytes of keys and values in the selected keyspaces, whatever their prefix.
+    /// Returns the bytes of keys and values in the selected keyspaces, whatever their prefix. It
+    /// includes the other keyspaces' changes if the deltas are replayed.
     pub(super) fn bytes_all(&self) -> u64 {
         self.base_bytes() + self.changed_bytes()
     }
 
     fn changed_bytes(&self) -> u64 {
-        self.changes.as_ref().map_or(0, |changes| changes.bytes(0..changes.pages()))
+        let merged = self.changes.as_ref().map_or(0, |changes| changes.bytes(0..changes.pages()));
+        merged + self.replay.as_ref().map_or(0, |replay| replay.bytes)
     }
 
     /// Returns the number of files into which the last changes are divided.
@@ -182,7 +229,7 @@ impl Plan {
     }
 
     fn base_bytes(&self) -> u64 {
-        let totals = self.manifest().arcs.iter().flat_map(|arc| &arc.keyspaces);
+        let totals = self.arcs().into_iter().flat_map(|arc| &arc.keyspaces);
         totals.filter(|it| self.index_of(it.keyspace).is_some()).map(|it| it.bytes).sum()
     }
 
@@ -216,11 +263,12 @@ impl Plan {
             keyspaces: self.keyspaces.iter().map(|selected| selected.target.clone()).collect(),
             in_place: self.options.mode != Mode::Closed,
             // 0 means open, and `init --closed` uses 1.
-            fence: crate::world::random_id().max(2),
+            fence: self.environment.random().max(2),
             bytes_all: self.bytes_all(),
             stored_bytes,
             parts_all: self.arcs().iter().map(|arc| arc.files).sum::<u64>()
-                + self.changed_files() as u64,
+                + self.changed_files() as u64
+                + self.replay.as_ref().map_or(0, |replay| replay.files),
             lower_versions: self.options.lower_versions,
             validate_only,
         }
@@ -243,7 +291,8 @@ impl Plan {
         let mode = (options.mode != Mode::Closed, options.deletes_new_keys(), options.renew_ttl);
         let ids: Vec<u32> = self.keyspaces.iter().map(|selected| selected.source.id).collect();
         let (base, prefix) = (self.moment.base.folder(), &options.prefix[..]);
-        let work = (ORDER_VERSION, base, choice, ids, self.names(), prefix, mode);
+        let order = if options.arcs.is_empty() { ORDER_VERSION } else { ARCS_ORDER_VERSION };
+        let work = (order, base, choice, ids, self.names(), prefix, mode);
         let mut work = serde_json::to_vec(&work).expect("numbers and strings are valid JSON");
         if !self.moment.is_base() {
             work.extend(self.version().to_be_bytes());

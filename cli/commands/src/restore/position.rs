@@ -44,6 +44,31 @@ pub(super) struct RestorePosition {
     pub(super) bytes: u64,
     /// What became of their records.
     pub(super) counts: Counts,
+    /// Present if loads fill the keyspaces; `next` is then unused. A release without loads refuses
+    /// this field, and so cannot misread the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) loads: Option<LoadPosition>,
+}
+
+/// The progress of a restore by loads. Like the rest of the position, it holds no key.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LoadPosition {
+    /// Whether the command merges the deltas, instead of replaying them.
+    pub(super) merges: bool,
+    /// The version of the pass's first load, which later runs keep; 0 before that. Once the pass is
+    /// complete, exactly the keys that do not belong to the moment are older.
+    pub(super) first_version: u64,
+    /// Whether an erasure has restarted the pass, so that such keys may exist without `--replace`.
+    pub(super) is_restarted: bool,
+    /// Complete files of the base, in the order of [`crate::loads::base_files`].
+    pub(super) base_files: u64,
+    /// The version up to which the deltas are replayed; 0 before that.
+    pub(super) replayed_to: u64,
+    /// Complete pages of the merged changes.
+    pub(super) pages: usize,
+    /// Changes that deleted their key.
+    pub(super) deletions: u64,
 }
 
 impl Counts {
@@ -80,6 +105,17 @@ impl Counts {
 }
 
 impl RestorePosition {
+    /// Returns to the first file, in order to apply other erasures.
+    pub(super) fn restart(&mut self, erasures: String) {
+        let restarted = |loads: LoadPosition| LoadPosition {
+            merges: loads.merges,
+            is_restarted: true,
+            ..LoadPosition::default()
+        };
+        let loads = self.loads.map(restarted);
+        *self = RestorePosition { erasures, loads, ..RestorePosition::default() };
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("numbers and a string are valid JSON").into()
     }
@@ -102,5 +138,16 @@ mod tests {
         assert_eq!(RestorePosition::decode(&position.encode()).unwrap(), Some(position));
         assert_eq!(RestorePosition::decode(b"").unwrap(), None);
         assert!(RestorePosition::decode(b"{\"later\":1}").is_err());
+    }
+
+    #[test]
+    fn only_a_position_of_loads_has_a_field_that_release_0_5_refuses() {
+        let old = "{\"began\":0,\"erasures\":\"\",\"next\":{\"group\":0,\"file\":0},\"files\":0,\
+                   \"bytes\":0,\"counts\":{\"restored\":0,\"reverted\":0,\"deleted\":0,\
+                   \"unchanged\":0,\"changed\":0,\"kept\":0,\"expired\":0,\"erased\":0}}";
+        let mut position = RestorePosition::decode(old.as_bytes()).unwrap().unwrap();
+        assert_eq!((position.loads, position.encode()), (None, Bytes::from(old)));
+        position.loads = Some(LoadPosition::default());
+        assert!(String::from_utf8_lossy(&position.encode()).contains("\"loads\":{"));
     }
 }

@@ -1,28 +1,32 @@
-//! Does all that precedes a restore's first change: chooses the moment, reads its deltas, collects
-//! the erasures, and checks that the keyspaces can take the records.
+//! Does all that precedes a restore's first change: chooses the moment and the way of its records,
+//! reads its deltas, collects the erasures, and checks that the keyspaces can take the records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_backup::Error as BucketError;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::Change;
+use coracle_backup::erasures::{Erasures, version_ms};
+use coracle_backup::location::Location;
+use coracle_backup::moment::Moment;
+use coracle_backup::{Error as BucketError, Keys, data};
 use coracle_client::admin::OperationId;
 use coracle_client::{Client, Keyspace, Version};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::args::{At, SourceArgs};
-use crate::backup::erasures::{Erasures, version_ms};
-use crate::backup::merge::{deletion_warning, last_changes};
-use crate::backup::moment::{Moment, at_words};
-use crate::backup::source::{self, Location};
+use crate::backup::merge::{deletion_warning, last_changes, logged};
+use crate::backup::moment::{self, at_words, describe};
+use crate::backup::source;
 use crate::failure::{Exit, Failure};
+use crate::loads::Loader;
 use crate::output::{Output, count_of};
 use crate::quote::printable;
+use crate::retries::{OUTAGE_MAX, call, fetch};
 
-use super::control::Control;
+use super::control::{Control, Recorded};
 use super::plan::{Mode, Options, Plan};
-use super::retry::{call, fetch};
+use super::replay::{check_files, survey};
 
 /// Newest bases that are searched for an unfinished restore if the caller may not list operations.
 /// Beyond: the restore is not continued.
@@ -43,10 +47,19 @@ const DELETIONS_SPAN: u64 = 60_000 << 16;
 /// File lists that are read at once. They are small, so latency dominates.
 const LISTS_IN_FLIGHT: usize = 8;
 
+/// Size of the deltas, in bases, up to which they are replayed. Beyond: they are mostly overwrites,
+/// which a merge drops at a sixth of the cost.
+const REPLAYED_BASES_MAX: u64 = 4;
+
+/// Seconds that one file may take under `--rate`: half the history that a closed keyspace keeps for
+/// a load's version. Beyond: the restore uses conditional writes.
+const LOAD_SECONDS_MAX: u64 = 1_800;
+
 /// A restore that the cluster would accept.
 pub(super) struct Prepared {
     pub(super) plan: Arc<Plan>,
     pub(super) erasures: Erasures,
+    pub(super) keys: Keys,
     /// The flags that reach the same moment from the base before this one.
     pub(super) older: Option<String>,
 }
@@ -60,25 +73,29 @@ pub(super) async fn prepare(
     output: &Output,
 ) -> Result<Prepared, Failure> {
     let plan = match find_unfinished(control, backup, options).await? {
-        Some((mut plan, id)) => {
+        Some((mut plan, recorded)) => {
+            let id = recorded.id;
             check_not_outdated(&plan, id, options, backup)?;
             let verb = if options.dry_run { "found" } else { "continuing" };
-            output.note(&format!("{verb} unfinished restore {id} from {}", plan.moment.describe()));
+            output.note(&format!("{verb} unfinished restore {id} from {}", describe(&plan.moment)));
             if options.mode != Mode::Closed {
                 output.note("to compare the keys that it has passed, run it again when it is done");
             }
-            read_deltas(&mut plan, output).await?;
+            read_deltas(&mut plan, Some(recorded), control, backup, output).await?;
             plan
         }
         None => {
             let mut plan = choose(backup, options, output).await?;
-            if control.begin(&plan.request(true)).await?.is_none() {
+            let recorded = control.begin(&plan.request(true)).await?;
+            if recorded.is_none() {
                 check_keyspaces(client, &plan).await?;
             }
             check_present(&plan, backup).await?;
-            output.note(&format!("using {}", plan.moment.describe()));
-            read_deltas(&mut plan, output).await?;
-            if plan.changes.as_ref().is_some_and(|changes| changes.pages() == 0) {
+            output.note(&format!("using {}", describe(&plan.moment)));
+            read_deltas(&mut plan, recorded, control, backup, output).await?;
+            if plan.changes.as_ref().is_some_and(|changes| changes.pages() == 0)
+                || plan.replay.as_ref().is_some_and(|replay| !replay.has_changes)
+            {
                 check_has_records(&plan.moment, options, backup)?;
             }
             if let Some(warning) = earlier_deletions(&plan, backup).await {
@@ -89,7 +106,7 @@ pub(super) async fn prepare(
     };
     let erasures = fetch(|| plan.moment.erasures(backup)).await;
     let mut erasures = erasures.map_err(|error| source::failure("read the erasures", &error))?;
-    erasures.check_keys(&options.source)?;
+    source::check_keys(&erasures, &options.source)?;
     for warning in erasures.warnings() {
         output.note(&printable(&warning));
     }
@@ -99,19 +116,79 @@ pub(super) async fn prepare(
             "warning: without the monitor role, only the erasures in the bucket are repeated",
         ),
     }
-    let older = backup.older_flags(plan.moment.base.manifest().version, &options.source);
-    Ok(Prepared { plan: Arc::new(plan), erasures, older })
+    let older = source::older_flags(backup, plan.moment.base.manifest().version, &options.source);
+    Ok(Prepared { plan: Arc::new(plan), erasures, keys: backup.keys.clone(), older })
 }
 
-/// Reads the plan's deltas, so that damage in them is found before anything changes.
-async fn read_deltas(plan: &mut Plan, output: &Output) -> Result<(), Failure> {
-    let filled = plan.keyspaces.iter().filter(|selected| !selected.is_omitted);
-    let ids = filled.map(|selected| selected.source.id).collect();
-    plan.changes = last_changes(&plan.moment, ids, &plan.options.prefix, output).await?;
+/// Chooses the way of the records, unless an earlier run has, and reads the plan's deltas, so that
+/// damage in them is found before anything changes.
+async fn read_deltas(
+    plan: &mut Plan,
+    recorded: Option<Recorded>,
+    control: &impl Control,
+    backup: &Location,
+    output: &Output,
+) -> Result<(), Failure> {
+    let position = recorded.map(|it| it.decode_position()).transpose()?.flatten();
+    let may_load = plan.options.mode == Mode::Closed && !plan.options.dry_run;
+    plan.is_loaded = match &position {
+        Some(position) => may_load && position.loads.is_some(),
+        None => may_load && !is_too_slow_for_loads(plan) && control.has_loads().await?,
+    };
+    if plan.is_loaded && !plan.moment.is_base() {
+        match position.and_then(|position| position.loads) {
+            Some(loads) if loads.merges => {}
+            Some(_) => plan.replay = survey(plan, u64::MAX, output).await?,
+            None => try_replay(plan, control, backup, output).await?,
+        }
+    }
+    if plan.replay.is_some() {
+        logged(&plan.moment, plan.filled_ids(), output);
+    } else {
+        let prefix = &plan.options.prefix;
+        plan.changes = last_changes(&plan.moment, plan.filled_ids(), prefix, output).await?;
+    }
     for (name, last) in plan.deleted() {
         output.note(&deletion_warning(&name, last));
     }
     Ok(())
+}
+
+fn is_too_slow_for_loads(plan: &Plan) -> bool {
+    let all_max = plan.manifest().bytes().saturating_mul(REPLAYED_BASES_MAX);
+    let file_max = all_max.min(data::FULL_BYTES);
+    plan.options.bytes_per_second.is_some_and(|rate| file_max / rate.max(1) > LOAD_SECONDS_MAX)
+}
+
+/// Plans to replay the deltas and checks their files, unless they are too large.
+async fn try_replay(
+    plan: &mut Plan,
+    control: &impl Control,
+    backup: &Location,
+    output: &Output,
+) -> Result<(), Failure> {
+    let merging = "merging the deltas in a temporary file, because";
+    let bytes_max = plan.manifest().bytes().saturating_mul(REPLAYED_BASES_MAX);
+    plan.replay = survey(plan, bytes_max, output).await?;
+    let Some(replay) = &plan.replay else {
+        output.note(&format!("{merging} they are much larger than the base"));
+        return Ok(());
+    };
+    // The cluster has accepted the same request without the deltas, so their size is the cause.
+    match control.begin(&plan.request(true)).await {
+        Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
+        Err(_) => {
+            output.note(&format!("{merging} the nodes lack the disk space for all their changes"));
+            plan.replay = None;
+            Ok(())
+        }
+        Ok(_) => {
+            let (bucket, keys) = (backup.bucket.clone(), backup.keys.clone());
+            let note = |text: &str| output.note(text);
+            let loader = Loader::new(control.cluster(), bucket, keys, OUTAGE_MAX, &note);
+            check_files(plan, replay, &loader, output).await
+        }
+    }
 }
 
 /// Warns a restore in place whose moment may lie within the mistake that it is to undo. One of arcs
@@ -136,7 +213,7 @@ async fn find_unfinished(
     control: &impl Control,
     backup: &Location,
     options: &Options,
-) -> Result<Option<(Plan, OperationId)>, Failure> {
+) -> Result<Option<(Plan, Recorded)>, Failure> {
     let source = &options.source;
     for (name, version) in candidates(control.unfinished().await?, backup, source) {
         let open = || async move {
@@ -163,7 +240,7 @@ async fn find_unfinished(
         for command in commands {
             let Ok(plan) = Plan::new(command, moment.clone()) else { continue };
             match control.begin(&plan.request(true)).await {
-                Ok(Some(recorded)) => return Ok(Some((plan, recorded.id))),
+                Ok(Some(recorded)) => return Ok(Some((plan, recorded))),
                 Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
                 Ok(None) | Err(_) => {}
             }
@@ -229,7 +306,7 @@ fn check_not_outdated(
         }
         _ => return Ok(()),
     };
-    let what = format!("restore {id} from {} is unfinished, and {newer}", moment.describe());
+    let what = format!("restore {id} from {} is unfinished, and {newer}", describe(moment));
     let anew =
         format!("for the newer {kind}, coracle operation cancel {id} and run the same command");
     Err(Failure::new(Exit::Precondition, what).next(match wanted_ms {
@@ -242,7 +319,12 @@ fn check_not_outdated(
 async fn check_present(plan: &Plan, backup: &Location) -> Result<(), Failure> {
     find_files(plan).await.map_err(|error| {
         let failure = source::failure("read the backup", &error);
-        backup.past_damage(failure, plan.moment.base.manifest().version, &plan.options.source)
+        source::past_damage(
+            backup,
+            failure,
+            plan.moment.base.manifest().version,
+            &plan.options.source,
+        )
     })
 }
 
@@ -271,14 +353,14 @@ async fn find_files(plan: &Plan) -> Result<(), BucketError> {
 
 /// Plans a new restore of the moment that the options name.
 async fn choose(backup: &Location, options: &Options, output: &Output) -> Result<Plan, Failure> {
-    let name = backup.choose(&options.source, output)?;
-    let base = backup.accept(&name, fetch(|| backup.base(&name)).await, &options.source)?;
+    let name = source::choose(backup, &options.source, output)?;
+    let base = source::accept(backup, &name, fetch(|| backup.base(&name)).await, &options.source)?;
     let base = Moment::of(backup, &name, base);
-    let moment = fetch(|| base.select(&options.source)).await;
+    let moment = fetch(|| base.select(options.source.wanted())).await;
     let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
-    moment.check(&options.source, output)?;
+    moment::check(&moment, &options.source, output)?;
     if let Some(name) = &options.keyspace {
-        moment.check_not_deleted(backup, name).await?;
+        moment::check_not_deleted(&moment, backup, name).await?;
     }
     if moment.is_base() {
         check_has_records(&moment, options, backup)?;

@@ -6,31 +6,35 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_backup::layout;
+use coracle_backup::erasures::{Erased, Erasures};
+use coracle_backup::{Keys, layout};
 use coracle_client::admin::access::Erasure;
 use coracle_client::admin::{OperationId, RestoreStep, UpdateRestore};
 use coracle_client::{Client, Version};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::feed_keys::SUBSCRIPTIONS;
+use tokio::time::Instant;
 
-use crate::backup::erasures::{Erased, Erasures};
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, bytes};
+use crate::loads::Loader;
+use crate::output::{Output, Progress, bytes};
 use crate::quote::printable;
+use crate::retries::{OUTAGE_MAX, call, fetch};
 
 use super::control::{Control, Recorded};
 use super::copy::{Pass, copy};
+use super::fill::{Versions, fill};
 use super::plan::{Mode, Plan};
 use super::policy::{self, Destination};
-use super::position::RestorePosition;
+use super::position::{LoadPosition, RestorePosition};
 use super::prepare::{Prepared, not_empty, probe};
-use super::retry::{Stop, call, fetch};
-use super::subscriptions::Renumbering;
+use super::stop::Stop;
+use super::subscriptions::renumbering;
 use super::summary::{self, Stopped, Summary};
-use super::sweep::sweep;
+use super::sweep::{sweep, sweep_older};
 use super::writer::{Target, Writer};
 
 /// Interval between reports. A cancelled restore stops within it.
@@ -45,12 +49,18 @@ const MESSAGE_BYTES_MAX: usize = 1 << 10;
 /// Maximum erasures of one report, which the cluster sets. Further ones go in the next.
 const ERASURES_PER_REPORT: usize = 1_000;
 
+/// Times in a row that loads outlast the history without advancing the position. Beyond: the
+/// restore pauses.
+const FRUITLESS_ATTEMPTS_MAX: u32 = 2;
+
 /// One run of a restore.
 struct Run<'a, C> {
     client: &'a Client,
     control: &'a C,
     output: &'a Output,
+    progress: RefCell<Progress>,
     plan: Arc<Plan>,
+    keys: Keys,
     /// `None` for a dry run.
     id: Option<OperationId>,
     /// See [`Recorded::ids`].
@@ -71,7 +81,7 @@ pub(super) async fn execute(
     output: &Output,
     mut interrupt: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Summary, Failure> {
-    let (Prepared { plan, erasures, older }, started) = (prepared, Instant::now());
+    let (Prepared { plan, erasures, keys, older }, started) = (prepared, Instant::now());
     let request = plan.request(false);
     let recorded = match plan.options.dry_run {
         true => None,
@@ -85,12 +95,13 @@ pub(super) async fn execute(
             }
         },
     };
-    let run = Run::new(client, control, output, plan, recorded, request.fence)?;
+    let run = Run::new(client, control, output, plan, keys, recorded, request.fence)?;
     let result = tokio::select! {
         biased;
         () = interrupt.as_mut() => Err(Stop::Interrupted),
         result = run.restore(erasures, started) => result,
     };
+    run.progress.borrow_mut().clear();
     match result {
         Ok(result) => result,
         Err(stop) => Err(run.pause(stop, older.as_deref()).await),
@@ -107,24 +118,26 @@ impl<'a, C: Control> Run<'a, C> {
         control: &'a C,
         output: &'a Output,
         plan: Arc<Plan>,
+        keys: Keys,
         recorded: Option<Recorded>,
         fence: u64,
     ) -> Result<Self, Failure> {
-        let position = match &recorded {
-            None => None,
-            Some(Recorded { id, position, .. }) => {
-                RestorePosition::decode(position).map_err(|error| {
-                    let what = format!("cannot read the position of restore {id}: {error}");
-                    Failure::failed(what).next("continue it with the release that began it")
-                })?
-            }
-        };
-        let (has_started, position) = (position.is_some(), position.unwrap_or_default());
+        let earlier = recorded.as_ref().map(Recorded::decode_position).transpose()?.flatten();
+        let merges = plan.is_loaded.then_some(plan.changes.is_some());
+        if earlier.as_ref().is_some_and(|it| it.loads.map(|loads| loads.merges) != merges) {
+            let what = "another run has just begun this restore, in another way";
+            return Err(Failure::new(Exit::Precondition, what).next("run the same command again"));
+        }
+        let loads = merges.map(|merges| LoadPosition { merges, ..LoadPosition::default() });
+        let has_started = earlier.is_some();
+        let position = earlier.unwrap_or(RestorePosition { loads, ..RestorePosition::default() });
         Ok(Run {
             client,
             control,
             output,
+            progress: RefCell::new(output.progress()),
             plan,
+            keys,
             id: recorded.as_ref().map(|recorded| recorded.id),
             ids: recorded.map(|recorded| recorded.ids).unwrap_or_default(),
             fence: Cell::new(fence),
@@ -143,22 +156,14 @@ impl<'a, C: Control> Run<'a, C> {
         if !self.has_started.get() {
             self.position.borrow_mut().erasures = self.erased(&erasures).1;
         }
-        let targets = self.targets();
-        if let Some(refusal) = self.start(&targets).await? {
+        if let Some(refusal) = self.start(&self.targets()).await? {
             self.report(RestoreStep::Abandon, &refusal.what).await?;
             return Ok(Err(refusal));
         }
-        // No other client writes to a closed keyspace, so nothing in it is kept as newer.
-        let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
         let ids = self.keyspace_ids().await?;
         let cluster_id = self.client.admin().cached_map().cluster_id;
         let here = Destination { cluster_id: &cluster_id, ids: &ids };
-        let writer = Arc::new(Writer::new(&self.plan.options, targets, began));
-        tokio::select! {
-            result = self.write(&writer, here, &mut erasures) => result?,
-            stop = self.keep_reporting() => return Err(stop),
-            never = self.show_progress() => match never {},
-        }
+        let writer = self.write_and_report(here, &mut erasures).await?;
         let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
         let newer = &erasures.newer_policies;
         let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
@@ -183,6 +188,7 @@ impl<'a, C: Control> Run<'a, C> {
             keyspaces_skipped: self.plan.skipped(),
             subscriptions,
             counts: self.position.borrow().counts,
+            deletions_replayed: self.position.borrow().loads.map_or(0, |loads| loads.deletions),
             grants_added: if with_grants { grants.len() } else { 0 },
             grants_left_out: if with_grants { 0 } else { grants.len() },
             policy_entries_added: if with_grants { entries } else { 0 },
@@ -282,6 +288,38 @@ impl<'a, C: Control> Run<'a, C> {
         Ok(None)
     }
 
+    /// Makes all changes to the keys, and reports the position meanwhile. Returns the last writer.
+    async fn write_and_report(
+        &self,
+        here: Destination<'_>,
+        erasures: &mut Erasures,
+    ) -> Result<Arc<Writer>, Stop> {
+        // No other client writes to a closed keyspace, so nothing in it is kept as newer.
+        let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
+        let mut fruitless = 0;
+        loop {
+            let writer = Arc::new(Writer::new(&self.plan.options, self.targets(), began));
+            let bytes_before = self.position.borrow().bytes;
+            let result = tokio::select! {
+                biased;
+                result = self.write(&writer, here, erasures) => result,
+                stop = self.keep_reporting() => Err(stop),
+                never = self.show_progress() => match never {},
+            };
+            self.progress.borrow_mut().clear();
+            fruitless =
+                if self.position.borrow().bytes == bytes_before { fruitless + 1 } else { 0 };
+            match result {
+                Err(Stop::VersionGone(_)) if fruitless <= FRUITLESS_ATTEMPTS_MAX => {
+                    self.output.note("a load took too long: continuing after the complete files");
+                    // Abandoned loads may still be on their way.
+                    self.replace_fence().await?;
+                }
+                result => return result.map(|()| writer),
+            }
+        }
+    }
+
     /// Makes all changes to the keys.
     async fn write(
         &self,
@@ -289,19 +327,32 @@ impl<'a, C: Control> Run<'a, C> {
         here: Destination<'_>,
         erasures: &mut Erasures,
     ) -> Result<(), Stop> {
+        let note = |text: &str| {
+            self.progress.borrow_mut().clear();
+            self.output.note(text);
+        };
+        let loading = match self.plan.is_loaded {
+            true => {
+                let (bucket, keys) = (self.plan.moment.base.bucket().clone(), self.keys.clone());
+                let loader = Loader::new(self.control.cluster(), bucket, keys, OUTAGE_MAX, &note);
+                let versions = Versions::new(self.control, &self.plan, here, self.fence.get())?;
+                Some((loader.with_rate(self.plan.options.bytes_per_second), versions))
+            }
+            false => None,
+        };
         loop {
             let (erased, hash) = self.erased(erasures);
             if self.is_fenced() && self.position.borrow().erasures != hash {
                 // Complete files may hold keys that were erased since, so all are checked again.
-                self.position.replace(RestorePosition {
-                    erasures: hash.clone(),
-                    ..RestorePosition::default()
-                });
+                self.position.borrow_mut().restart(hash.clone());
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
-            let renumbering = Renumbering::new(&plan, here);
+            let renumbering = renumbering(&plan, here);
             let pass = Pass { plan, writer: writer.clone(), erased, renumbering, bytes_done };
-            copy(pass, &self.position).await?;
+            match &loading {
+                Some((loader, versions)) => fill(pass, loader, versions, &self.position).await?,
+                None => copy(pass, &self.position).await?,
+            }
             erasures.add(self.control.erasures().await?.unwrap_or_default());
             // In place, a key with an erased prefix may be a client's by now, and must stay.
             if !self.is_fenced() || self.erased(erasures).1 == hash {
@@ -309,6 +360,7 @@ impl<'a, C: Control> Run<'a, C> {
             }
         }
         match self.plan.options.deletes_new_keys() {
+            _ if self.plan.is_loaded => sweep_older(&self.plan, writer, &self.position).await,
             true => sweep(&self.plan, writer, &self.position).await,
             false => Ok(()),
         }
@@ -350,7 +402,7 @@ impl<'a, C: Control> Run<'a, C> {
         if Some(id) != self.id {
             let (fence, step) = (request.fence, RestoreStep::Abandon);
             self.control.update(&UpdateRestore { id, fence, step, ..Default::default() }).await?;
-            return Err(Stop::Superseded("it ended just before it was complete".to_owned()));
+            return Err(Stop::Superseded("it ended before it was complete".to_owned()));
         }
         self.fence.set(request.fence);
         Ok(())
@@ -365,7 +417,7 @@ impl<'a, C: Control> Run<'a, C> {
             Stop::Damaged(error) => error.to_string(),
             Stop::Interrupted => "interrupted".to_owned(),
             // The cause may name a key, which the readers of operations must not see.
-            Stop::Failed(_) => "the client has failed".to_owned(),
+            Stop::Failed(_) | Stop::VersionGone(_) => "the client has failed".to_owned(),
         };
         match (self.report(RestoreStep::Pause, &message).await, stop) {
             // That explains why the writes were refused.
@@ -384,11 +436,11 @@ impl<'a, C: Control> Run<'a, C> {
     }
 
     async fn show_progress(&self) -> std::convert::Infallible {
-        let (mut progress, all) = (self.output.progress(), self.plan.bytes_all());
+        let all = self.plan.bytes_all();
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             let done = self.bytes_done.load(Ordering::Relaxed);
-            progress.update(|| match self.plan.options.deletes_new_keys() {
+            self.progress.borrow_mut().update(|| match self.plan.options.deletes_new_keys() {
                 true if done >= all => "looking for keys that the backup lacks".to_owned(),
                 _ => format!("{} of {}", bytes(done), bytes(all)),
             });

@@ -12,7 +12,7 @@ use crate::quote::printable;
 use super::decide::Fate;
 use super::plan::Mode;
 use super::position::Counts;
-use super::retry::Stop;
+use super::stop::Stop;
 use super::writer::Samples;
 
 /// The result of a complete restore or dry run. The counts include earlier runs.
@@ -41,6 +41,9 @@ pub(super) struct Summary {
     pub(super) subscriptions: Vec<String>,
     #[serde(flatten)]
     pub(super) counts: Counts,
+    /// Changes of the deltas that deleted their key after the base was loaded.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) deletions_replayed: u64,
     pub(super) grants_added: usize,
     pub(super) grants_left_out: usize,
     /// Entries of the access policy besides grants.
@@ -65,6 +68,10 @@ pub(super) struct Sample {
     key: Text,
     #[serde(skip)]
     escaped: String,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Lists a dry run's keys.
@@ -97,9 +104,11 @@ impl Summary {
         let (counts, would) = (&self.counts, if self.dry_run { " would be" } else { "" });
         let (records, target) = (count_of(counts.restored, "record"), keyspaces(&self.keyspaces));
         let mut text = format!("{records}{would} restored to {target}");
+        let replayed = self.deletions_replayed;
         for (number, what) in [
             (counts.reverted, format!("{}{would} reverted", count_of(counts.reverted, "value"))),
             (counts.deleted, format!("{}{would} deleted", count_of(counts.deleted, "key"))),
+            (replayed, format!("{} replayed", count_of(replayed, "deletion"))),
             (counts.unchanged, format!("{} already as in the backup", count(counts.unchanged))),
             (counts.changed, format!("{} kept", count_of(counts.changed, "changed value"))),
             (counts.kept, format!("{} written meanwhile and kept", count_of(counts.kept, "key"))),
@@ -228,7 +237,7 @@ impl Stopped<'_> {
                 source::failure("read the backup", &error).next(self.after_damage())
             }
             Stop::Interrupted => self.continuable(Failure::new(Exit::Interrupted, "interrupted")),
-            Stop::Failed(failure) => self.continuable(failure),
+            Stop::Failed(failure) | Stop::VersionGone(failure) => self.continuable(failure),
         };
         if let Some(id) = self.id {
             failure.what.push_str(&format!("; restore {id} is paused"));

@@ -1,5 +1,5 @@
-//! Deletes the keys that the backup lacks, for `--exact` and `--replace`, by comparing one scan
-//! with the backup's keys.
+//! Deletes the keys that the backup lacks, for `--exact` and `--replace`. After loads, their
+//! versions show them. After conditional writes, one scan is compared with the backup's keys.
 //!
 //! Nothing is deleted before every file has passed its checks. A continued run sweeps from the
 //! start, which is harmless.
@@ -9,20 +9,57 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_backup::merge::Merged;
 use coracle_client::{KeyValue, Pages};
 use futures_util::TryStreamExt;
 
-use crate::backup::merge::Merged;
 use crate::failure::Failure;
+use crate::retries::Retries;
 
 use super::decide::{Expiry, Item, Step};
 use super::files::base_downloads;
 use super::key_index::{IndexWriter, KeyIndex};
 use super::plan::Plan;
-use super::position::{Cursor, RestorePosition};
-use super::retry::{Retries, Stop};
-use super::task::blocking;
+use super::position::{Counts, Cursor, RestorePosition};
+use super::stop::Stop;
 use super::writer::{Target, Writer};
+
+/// Deletes the keys that are older than the first load of a complete pass, if there can be any.
+pub(super) async fn sweep_older(
+    plan: &Plan,
+    writer: &Writer,
+    position: &RefCell<RestorePosition>,
+) -> Result<(), Stop> {
+    let loads = position.borrow().loads.filter(|loads| plan.options.replace || loads.is_restarted);
+    let Some(loads) = loads else { return Ok(()) };
+    for (_, target) in plan.keyspaces.iter().zip(&writer.targets).filter(|(it, _)| !it.is_omitted) {
+        let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
+        while let Some(mut entries) = scan.next_page().await? {
+            entries.retain(|entry| entry.version.0 < loads.first_version);
+            let counts = delete(writer, target, entries).await?;
+            // Otherwise they are erased records, and counted as such.
+            if plan.options.replace {
+                position.borrow_mut().counts.deleted += counts.deleted;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Deletes keys unless they have changed since the scan.
+async fn delete(
+    writer: &Writer,
+    target: &Target,
+    entries: Vec<KeyValue>,
+) -> Result<Counts, Failure> {
+    let (mut items, mut steps) = (Vec::new(), Vec::new());
+    for KeyValue { key, value, version, .. } in entries {
+        items.push(Item { key, value, expiry: Expiry::Never, is_erased: false });
+        steps.push(Step::Delete(version));
+    }
+    writer.pace(&items).await;
+    writer.apply_all(target, &items, &steps).await
+}
 
 /// Deletes the new keys of all selected keyspaces, and counts them in the position.
 pub(super) async fn sweep(
@@ -38,20 +75,12 @@ pub(super) async fn sweep(
     {
         let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
         while let Some(entries) = scan.next_page().await? {
-            let (id, plan) = (selected.source.id, plan.clone());
-            let (returned, new) = blocking(move || new_keys(index, &plan, id, entries)).await?;
+            let (id, shared) = (selected.source.id, plan.clone());
+            let compare = move || new_keys(index, &shared, id, entries);
+            let (returned, mut new) = plan.environment.blocking(compare).await?;
             index = returned;
-            let (mut items, mut steps) = (Vec::new(), Vec::new());
-            for KeyValue { key, value, version, .. } in new {
-                if version > writer.began {
-                    kept += 1;
-                } else {
-                    items.push(Item { key, value, expiry: Expiry::Never, is_erased: false });
-                    steps.push(Step::Delete(version));
-                }
-            }
-            writer.pace(&items).await;
-            let counts = writer.apply_all(target, &items, &steps).await?;
+            kept += new.extract_if(.., |entry| entry.version > writer.began).count() as u64;
+            let counts = delete(writer, target, new).await?;
             position.borrow_mut().counts.deleted += counts.deleted;
             kept += counts.kept;
         }
@@ -65,10 +94,10 @@ async fn index_keys(plan: &Arc<Plan>) -> Result<KeyIndex, Stop> {
     let mut index = IndexWriter::new(plan.moment.is_encrypted).map_err(temporary_file)?;
     let mut files = base_downloads(plan.clone(), 1, Cursor::default());
     while let Some(download) = files.try_next().await? {
-        let (Some(records), plan) = (download.records, plan.clone()) else { continue };
-        index = blocking(move || add_keys(index, &plan, records)).await?;
+        let (Some(records), shared) = (download.records, plan.clone()) else { continue };
+        index = plan.environment.blocking(move || add_keys(index, &shared, records)).await?;
     }
-    blocking(move || index.finish()).await.map_err(temporary_file)
+    plan.environment.blocking(move || index.finish()).await.map_err(temporary_file)
 }
 
 fn add_keys(mut index: IndexWriter, plan: &Plan, records: Merged) -> Result<IndexWriter, Stop> {

@@ -1,8 +1,10 @@
 //! Tests whole restores against the client's in-memory cluster and a bucket in memory.
 
+mod fake_loads;
 mod fixture;
 mod closed;
 mod in_place;
+mod loads;
 mod moments;
 mod replacement;
 

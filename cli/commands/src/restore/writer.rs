@@ -15,12 +15,12 @@ use crate::batcher::{Batcher, Sent};
 use crate::encoding::escape;
 use crate::failure::Failure;
 use crate::pace::{Pace, Turn};
+use crate::retries::{Retries, call};
 
 use super::decide::{self, Fate, Item, Step};
+use super::pacer::Pacer;
 use super::plan::{Mode, Options};
 use super::position::Counts;
-use super::retry::{Retries, call};
-use super::task::Pacer;
 
 /// Maximum records in flight: a full batch for each file in progress. Further ones wait here, where
 /// neither their timeout nor their time to live is running.

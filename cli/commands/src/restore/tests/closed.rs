@@ -1,6 +1,7 @@
 //! Tests restores into closed keyspaces.
 
 use coracle_backup::data::Record;
+use coracle_backup::erasures::Known;
 use coracle_backup::manifest::Manifest;
 use coracle_client::admin::RestoreStep;
 use coracle_client::admin::access::{Grant, Role};
@@ -10,7 +11,6 @@ use coracle_proto::v1;
 use futures_util::TryStreamExt;
 
 use super::fixture::{Fixture, ORDERS, USERS, erasure, record, scope, users};
-use crate::backup::erasures::Known;
 use crate::failure::Exit;
 use crate::restore::files::downloads;
 use crate::restore::position::Cursor;

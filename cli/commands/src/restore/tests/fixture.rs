@@ -3,12 +3,17 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
 use coracle_backup::data::{FileWriter, Record};
-use coracle_backup::delta::{self, DeltaName, DeltaWriter, Logged, NewDelta, Series, State};
+use coracle_backup::delta::{
+    self, ChangeWriter, DeltaName, DeltaWriter, Logged, NewDelta, Series, State,
+};
+use coracle_backup::erasures::Known;
+use coracle_backup::location::Location;
 use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
 use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, layout};
@@ -17,21 +22,21 @@ use coracle_client::admin::{BeginRestore, OperationId, RestoreStep, UpdateRestor
 use coracle_client::testing::FakeCluster;
 use coracle_client::{Client, EntityRule, Error, KeyValue, Keyspace};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::v1;
 use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::{ring, v1};
 use futures_util::TryStreamExt;
 use tokio::sync::Notify;
 
+use super::fake_loads::{FakeLoads, Script};
 use crate::args::{Cli, Command, Global};
-use crate::backup::erasures::Known;
-use crate::backup::source::Location;
 use crate::failure::Failure;
+use crate::loads::Cluster;
 use crate::output::Output;
 use crate::restore::control::{Control, Recorded};
 use crate::restore::plan::Options;
 use crate::restore::prepare::{Prepared, prepare};
-use crate::restore::retry::Stop;
 use crate::restore::run::execute;
+use crate::restore::stop::Stop;
 use crate::restore::summary::Summary;
 
 const URL: &str = "/backups/main";
@@ -68,6 +73,10 @@ pub(super) struct Fixture {
     pub(super) is_cancelled: Cell<bool>,
     /// The hour in which the series began that gets the next bases and deltas of [`CLUSTER`].
     pub(super) begun: Cell<u64>,
+    /// Whether the next bases place records by their positions, instead of in turn.
+    pub(super) has_real_arcs: Cell<bool>,
+    /// `None` for a cluster whose active version has no loads.
+    pub(super) loads: Option<Arc<FakeLoads>>,
     interrupt: Notify,
 }
 
@@ -141,8 +150,20 @@ impl Fixture {
             interrupt_at: Cell::default(),
             is_cancelled: Cell::default(),
             begun: Cell::default(),
+            has_real_arcs: Cell::default(),
+            loads: None,
             interrupt: Notify::new(),
         }
+    }
+
+    pub(super) async fn with_loads() -> Fixture {
+        let fixture = Fixture::new().await;
+        let loads = FakeLoads::new(&fixture.cluster, &fixture.client, fixture.bucket.clone()).await;
+        Fixture { loads: Some(Arc::new(loads)), ..fixture }
+    }
+
+    pub(super) fn script(&self) -> MutexGuard<'_, Script> {
+        self.loads.as_ref().unwrap().script.lock().unwrap()
     }
 
     /// Returns the time of an hour of the previous day.
@@ -194,7 +215,15 @@ impl Fixture {
         let put = |name: &str, bytes| self.buckets.insert(&self.bucket.url().object(name), bytes);
         records.sort_by_key(|record| (record.keyspace, record.key.clone()));
         for arc in 0..ARCS {
-            let own: Vec<_> = records.iter().skip(arc as usize).step_by(ARCS as usize).collect();
+            let mut own: Vec<_> =
+                records.iter().skip(arc as usize).step_by(ARCS as usize).collect();
+            let (mut start, mut end) = (arc, (arc + 1) % ARCS);
+            if self.has_real_arcs.get() {
+                let real = ring::equal_arcs(ARCS as u32)[arc as usize];
+                let place = |it: &Record| ring::position(rest.hash_seed, it.keyspace, &it.key);
+                own = records.iter().filter(|it| real.contains(place(it))).collect();
+                (start, end) = (real.start().0, real.end());
+            }
             let mut list = FileList::default();
             for (n, chunk) in (0..).zip(own.chunks(RECORDS_PER_FILE)) {
                 let name = layout::data_file(&folder, arc + 1, 1, n);
@@ -209,7 +238,7 @@ impl Fixture {
             let (bytes, object) =
                 list.seal(&layout::file_list(&folder, arc + 1, 1), &keys, [0; 32]);
             put(&object.name, bytes);
-            arcs.push(ArcEntry::new(arc + 1, arc, (arc + 1) % ARCS, object, &list));
+            arcs.push(ArcEntry::new(arc + 1, start, end, object, &list));
         }
         let mut keyspaces = vec![keyspace(USERS, "users"), keyspace(ORDERS, "orders")];
         keyspaces.extend(rest.keyspaces.iter().cloned());
@@ -240,6 +269,31 @@ impl Fixture {
         let opened = Series::new(self.bucket.clone(), &series, Keys::default());
         DeltaWriter::new(opened).put(&new, [0; 32]).await.unwrap();
         self.bucket.url().object(&layout::delta(&series, name.from, name.to))
+    }
+
+    /// Writes such a delta with these change files, and returns their URLs.
+    pub(super) async fn add_delta_with_files(
+        &self,
+        hour: u64,
+        state: State,
+        files: &[Vec<delta::Change>],
+    ) -> Vec<String> {
+        let (series, keys) = (self.series(self.begun.get()), Keys::default());
+        let name = DeltaName { from: self.hour(hour - 1) << 16, to: self.hour(hour) << 16 };
+        let (mut new, mut urls) = (NewDelta { name, state, ..NewDelta::default() }, Vec::new());
+        for (number, changes) in (0..).zip(files) {
+            let file_name = layout::change_file(&series, name.from, name.to, 1, number);
+            let url = self.bucket.url().object(&file_name);
+            let mut writer = ChangeWriter::new(file_name, &keys, [0; 32]);
+            changes.iter().for_each(|change| writer.push(change));
+            let (stored, file) = writer.finish();
+            self.buckets.insert(&url, stored);
+            new.files.push(file);
+            urls.push(url);
+        }
+        let opened = Series::new(self.bucket.clone(), &series, keys);
+        DeltaWriter::new(opened).put(&new, [0; 32]).await.unwrap();
+        urls
     }
 
     pub(super) async fn prepare(&self, flags: &str) -> Result<Prepared, Failure> {
@@ -307,6 +361,23 @@ impl Control for Fixture {
             std::future::pending::<()>().await;
         }
         Ok(())
+    }
+
+    async fn has_loads(&self) -> Result<bool, Failure> {
+        Ok(self.loads.is_some())
+    }
+
+    fn cluster(&self) -> Arc<dyn Cluster> {
+        self.loads.clone().unwrap()
+    }
+
+    async fn restore_version(&self, _keyspace_id: u32, fence: u64) -> Result<u64, Failure> {
+        assert_eq!(self.fences.borrow().last(), Some(&fence));
+        // The writes that imitate imports do not raise the clock to the loads' versions.
+        self.cluster.advance(Duration::from_millis(10));
+        self.client.put("version", "").await.unwrap();
+        self.cluster.advance(Duration::from_millis(10));
+        Ok(self.client.get("version").await.unwrap().unwrap().version.0)
     }
 
     async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure> {

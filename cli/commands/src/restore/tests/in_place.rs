@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
+use coracle_backup::erasures::Known;
 use coracle_backup::manifest::Manifest;
 use coracle_client::admin::RestoreStep;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
@@ -13,7 +14,6 @@ use coracle_proto::credentials::Sha256;
 use futures_util::future::try_join_all;
 
 use super::fixture::{Fixture, ORDERS, keyspace, parse, record, users};
-use crate::backup::erasures::Known;
 use crate::failure::Exit;
 use crate::restore::decide::{Expiry, Item, Step};
 use crate::restore::position::{Counts, RestorePosition};
@@ -250,6 +250,7 @@ async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
 #[tokio::test]
 async fn an_arc_gets_its_keys_back_and_deleted_keys_of_other_arcs_stay_away() {
     let fixture = Fixture::new().await;
+    fixture.has_real_arcs.set(true);
     fixture.add_base(1, users(40, "old"));
     fixture.restore("--all").await.unwrap();
     for key in fixture.contents("users").await.into_keys() {
@@ -258,6 +259,8 @@ async fn an_arc_gets_its_keys_back_and_deleted_keys_of_other_arcs_stay_away() {
     fixture.restore("-k users --in-place --arc 0-8000000000000000").await.unwrap();
     let lower = fixture.contents("users").await.len();
     assert!((1..40).contains(&lower), "{lower}");
+    // The files of the base's other arcs are not read.
+    (0..4).for_each(|arc| drop(fixture.buckets.remove(&fixture.file(1, arc))));
     let upper = fixture.restore("-k users --in-place --arc 8000000000000000-0").await.unwrap();
     assert_eq!(upper.counts, Counts { restored: 40 - lower as u64, ..Counts::default() });
 }

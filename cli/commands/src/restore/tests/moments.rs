@@ -10,6 +10,7 @@ use futures_util::TryStreamExt;
 use prost::Message;
 
 use super::fixture::{CLUSTER, Fixture, ORDERS, USERS, erasure, parse, scope, state, users};
+use crate::backup::{moment, source};
 use crate::failure::Exit;
 use crate::restore::files::downloads;
 use crate::restore::position::Cursor;
@@ -243,7 +244,9 @@ async fn warnings(fixture: &Fixture, flags: &str) -> String {
     let (flags, backup) = (format!("--all {flags}"), fixture.location().await);
     let (args, plan) = (parse(&flags).unwrap().source, fixture.prepare(&flags).await.unwrap().plan);
     let base = backup.bases.iter().find(|it| it.folder == plan.moment.base.folder()).unwrap();
-    [backup.warnings(base, &args), plan.moment.warnings(&args)].concat().join("\n")
+    [source::warnings(&backup, base, &args), moment::warnings(&plan.moment, &args)]
+        .concat()
+        .join("\n")
 }
 
 #[tokio::test]

@@ -1,46 +1,9 @@
-//! Runs work on other threads, and limits its pace.
+//! Limits the pace of a restore's conditional writes, for `--rate`.
 
-use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
-
-/// A spawned task that ends when it is dropped, so that a stopped restore sends nothing more.
-pub(super) struct Task<T>(JoinHandle<T>);
-
-/// Spawns asynchronous work.
-pub(super) fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
-    Task(tokio::spawn(work))
-}
-
-/// Spawns work that computes or uses the disk. Once started, it runs to its end.
-pub(super) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-    Task(tokio::task::spawn_blocking(work))
-}
-
-impl<T> Future for Task<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        match Pin::new(&mut self.0).poll(context) {
-            Poll::Ready(Ok(output)) => Poll::Ready(output),
-            Poll::Ready(Err(error)) if error.is_panic() => {
-                std::panic::resume_unwind(error.into_panic())
-            }
-            // A cancelled task means that the runtime is shutting down, which ends the caller too.
-            Poll::Ready(Err(_)) | Poll::Pending => Poll::Pending,
-        }
-    }
-}
-
-impl<T> Drop for Task<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// A limit on bytes per second. Unused time is not saved up, so a stall causes no burst.
 pub(super) struct Pacer {

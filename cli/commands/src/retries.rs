@@ -1,5 +1,4 @@
-//! Repeats calls to the cluster and the bucket while their errors may pass, and defines why a run
-//! stops.
+//! Repeats calls to the cluster and the bucket while their errors may pass, for restores and loads.
 
 use std::time::Duration;
 
@@ -7,13 +6,12 @@ use coracle_backup::Error as BucketError;
 use coracle_client::{Error, ErrorKind, Outcome};
 use tokio::time::Instant;
 
-use crate::backup::source;
-use crate::failure::Failure;
 use crate::outage::Outage;
+use crate::world::Environment;
 
 /// How long one call is repeated: a failover, a node's restart or a write stall. Beyond: the
 /// restore pauses.
-const OUTAGE_MAX: Duration = Duration::from_secs(300);
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(300);
 
 /// How long a node or the client may be unaware of a new keyspace or fence.
 const STALE_MAP_MAX: Duration = Duration::from_secs(5);
@@ -24,57 +22,43 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest wait, and so the delay with which a restore notices the end of an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Why a run ends before the restore is complete.
-#[derive(Debug)]
-pub(super) enum Stop {
-    /// An object is missing or damaged, so another run would stop there too.
-    Damaged(BucketError),
-    /// The job was cancelled, or another run has taken it over. The text is the cluster's.
-    Superseded(String),
-    /// The user pressed Ctrl-C.
-    Interrupted,
-    /// Anything else.
-    Failed(Failure),
-}
-
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Stop {
-        Stop::Failed(failure)
-    }
-}
-
-impl From<BucketError> for Stop {
-    fn from(error: BucketError) -> Stop {
-        match error {
-            BucketError::Missing { .. } | BucketError::Damaged { .. } => Stop::Damaged(error),
-            _ => Stop::Failed(source::failure("read the backup", &error)),
-        }
-    }
-}
-
 /// The retries of one call.
-pub(super) struct Retries {
+pub(crate) struct Retries {
+    outage_max: Duration,
     failing_since: Option<Instant>,
     backoff: Duration,
 }
 
 impl Retries {
-    pub(super) fn new() -> Retries {
-        Retries { failing_since: None, backoff: BACKOFF_MIN }
+    pub(crate) fn new() -> Retries {
+        Retries::within(OUTAGE_MAX)
+    }
+
+    /// Creates retries that end after `outage_max` at the latest.
+    pub(crate) fn within(outage_max: Duration) -> Retries {
+        Retries { outage_max, failing_since: None, backoff: BACKOFF_MIN }
     }
 
     /// Waits before the next attempt, or returns the error if there is to be none.
-    pub(super) async fn after(&mut self, error: Error) -> Result<(), Error> {
+    pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         let limit = retry_limit(error.kind(), error.outcome());
         if self.wait(limit, error.retry_after()).await { Ok(()) } else { Err(error) }
     }
 
+    /// Like [`Retries::after`], for an error of the bucket.
+    pub(crate) async fn after_read(&mut self, error: BucketError) -> Result<(), BucketError> {
+        let may_pass = matches!(error, BucketError::Unavailable { .. });
+        if may_pass && self.wait(OUTAGE_MAX, None).await { Ok(()) } else { Err(error) }
+    }
+
     async fn wait(&mut self, limit: Duration, asked: Option<Duration>) -> bool {
-        if self.failing_since.get_or_insert_with(Instant::now).elapsed() >= limit {
+        if self.failing_since.get_or_insert_with(Instant::now).elapsed()
+            >= limit.min(self.outage_max)
+        {
             return false;
         }
         // The jitter keeps a thousand failed writes from returning at once.
-        let backoff = self.backoff.mul_f64(0.5 + rand::random::<f64>() / 2.0);
+        let backoff = self.backoff.mul_f64(0.5 + Environment::current().fraction() / 2.0);
         tokio::time::sleep(backoff.max(asked.unwrap_or_default())).await;
         self.backoff = BACKOFF_MAX.min(self.backoff * 2);
         true
@@ -92,7 +76,7 @@ fn retry_limit(kind: ErrorKind, outcome: Outcome) -> Duration {
 }
 
 /// Calls the cluster until it succeeds or its error is final.
-pub(super) async fn call<T, F>(attempt: impl Fn() -> F) -> Result<T, Error>
+pub(crate) async fn call<T, F>(attempt: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -107,19 +91,17 @@ where
 }
 
 /// Reads from the bucket until it succeeds or its error is final.
-pub(super) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, BucketError>
+pub(crate) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, BucketError>
 where
     F: Future<Output = Result<T, BucketError>>,
 {
     let mut retries = Retries::new();
     loop {
         let error = match attempt().await {
-            Err(error @ BucketError::Unavailable { .. }) => error,
-            result => return result,
+            Ok(output) => return Ok(output),
+            Err(error) => error,
         };
-        if !retries.wait(OUTAGE_MAX, None).await {
-            return Err(error);
-        }
+        retries.after_read(error).await?;
     }
 }
 

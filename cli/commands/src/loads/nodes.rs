@@ -1,0 +1,183 @@
+//! Decides which node runs the next load, and how long a node gets none after an error.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_backup::load::LOADS_MAX;
+use coracle_client::ErrorKind;
+use tokio::time::Instant;
+
+/// Pause of a node that is busy, or has failed once. It doubles with each further failure.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+
+/// Longest pause for which loads wait. During a longer one, the node does not count as usable.
+const PAUSE_AWAITED_MAX: Duration = Duration::from_secs(2);
+
+/// Longest pause, which a node that cannot load gets at once. It is then asked again, because it
+/// may have been restarted with other settings.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// An error of one node, which another node or the command may not have.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Setback {
+    /// It has no room for the load.
+    Busy,
+    /// It has failed, stalled or gone away.
+    Failed,
+    /// It cannot read the file, or does not load for this caller.
+    Unable,
+}
+
+/// Where a load runs.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) enum Place {
+    /// On the node with this address.
+    Node(String),
+    /// On a node, once one has room.
+    Later,
+    Command,
+}
+
+/// The nodes that are or were active, by their addresses.
+#[derive(Default)]
+pub(super) struct Nodes(BTreeMap<String, Node>);
+
+#[derive(Default)]
+struct Node {
+    is_active: bool,
+    running: usize,
+    /// The loads that it was given. Among equally busy nodes, the lowest number is next.
+    given: u64,
+    /// Its latest pause since a success: the length and the end.
+    pause: Option<(Duration, Instant)>,
+}
+
+impl Setback {
+    /// Sorts a node's error. Returns `None` if the load would get it anywhere.
+    pub(super) fn of(kind: ErrorKind) -> Option<Setback> {
+        match kind {
+            ErrorKind::VersionGone
+            | ErrorKind::DiskFull
+            | ErrorKind::QuotaExceeded
+            | ErrorKind::Corruption
+            | ErrorKind::Closed => None,
+            ErrorKind::Overloaded | ErrorKind::RateLimited => Some(Setback::Busy),
+            ErrorKind::NotAllowed
+            | ErrorKind::Unauthenticated
+            | ErrorKind::Unsupported
+            | ErrorKind::BucketUnusable
+            | ErrorKind::InvalidArgument
+            | ErrorKind::TooLarge => Some(Setback::Unable),
+            _ => Some(Setback::Failed),
+        }
+    }
+}
+
+impl Node {
+    /// Returns the length of its pause, if that still lasts.
+    fn pause_at(&self, now: Instant) -> Option<Duration> {
+        self.pause.filter(|(_, end)| *end > now).map(|(length, _)| length)
+    }
+}
+
+impl Nodes {
+    /// Takes over the active nodes of a map.
+    pub(super) fn set_active(&mut self, addresses: Vec<String>) {
+        self.0.values_mut().for_each(|node| node.is_active = false);
+        for address in addresses {
+            self.0.entry(address).or_default().is_active = true;
+        }
+    }
+
+    pub(super) fn is_active(&self, address: &str) -> bool {
+        self.0.get(address).is_some_and(|node| node.is_active)
+    }
+
+    /// Counts the nodes that take loads, now or soon.
+    pub(super) fn usable(&self, now: Instant) -> usize {
+        let is_usable = |node: &&Node| {
+            node.is_active && node.pause_at(now).is_none_or(|length| length <= PAUSE_AWAITED_MAX)
+        };
+        self.0.values().filter(is_usable).count()
+    }
+
+    /// Chooses the place of a load. On a node, it counts until [`Nodes::release`].
+    pub(super) fn take(&mut self, now: Instant) -> Place {
+        if self.usable(now) == 0 {
+            return Place::Command;
+        }
+        let free = self.0.iter_mut().filter(|(_, node)| {
+            node.is_active && node.running < LOADS_MAX && node.pause_at(now).is_none()
+        });
+        let next = free.min_by_key(|(_, node)| (node.pause.is_some(), node.running, node.given));
+        let Some((address, node)) = next else { return Place::Later };
+        (node.running, node.given) = (node.running + 1, node.given + 1);
+        Place::Node(address.clone())
+    }
+
+    pub(super) fn release(&mut self, address: &str) {
+        if let Some(node) = self.0.get_mut(address) {
+            node.running -= 1;
+        }
+    }
+
+    pub(super) fn succeeded(&mut self, address: &str) {
+        if let Some(node) = self.0.get_mut(address) {
+            node.pause = None;
+        }
+    }
+
+    /// Pauses a node. Loads that fail together count once.
+    pub(super) fn set_back(&mut self, address: &str, setback: Setback, now: Instant) {
+        let Some(node) = self.0.get_mut(address) else { return };
+        let length = match setback {
+            Setback::Unable => PAUSE_MAX,
+            _ if node.pause_at(now).is_some() => return,
+            Setback::Busy => PAUSE_MIN,
+            Setback::Failed => node.pause.map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(last * 2)),
+        };
+        node.pause = Some((length, now + length));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nodes(addresses: &[&str]) -> Nodes {
+        let mut nodes = Nodes::default();
+        nodes.set_active(addresses.iter().map(|address| (*address).to_owned()).collect());
+        nodes
+    }
+
+    fn on(address: &str) -> Place {
+        Place::Node(address.to_owned())
+    }
+
+    #[test]
+    fn each_active_node_gets_four_loads() {
+        let (mut nodes, now) = (nodes(&["a", "b"]), Instant::now());
+        for _ in 0..LOADS_MAX {
+            assert_eq!([nodes.take(now), nodes.take(now)], [on("a"), on("b")]);
+        }
+        assert_eq!(nodes.take(now), Place::Later);
+        nodes.release("a");
+        nodes.set_active(vec!["b".to_owned(), "c".to_owned()]);
+        assert_eq!(nodes.take(now), on("c"));
+        assert!(!nodes.is_active("a"));
+    }
+
+    #[test]
+    fn loads_wait_for_a_short_pause_and_go_to_the_command_during_a_long_one() {
+        let (mut nodes, mut now) = (nodes(&["a"]), Instant::now());
+        for place in [Place::Later, Place::Later, Place::Later, Place::Later, Place::Command] {
+            now += PAUSE_MAX;
+            nodes.set_back("a", Setback::Failed, now);
+            nodes.set_back("a", Setback::Failed, now);
+            assert_eq!(nodes.take(now), place);
+        }
+        nodes.succeeded("a");
+        nodes.set_back("a", Setback::Unable, now);
+        assert_eq!([nodes.take(now), nodes.take(now + PAUSE_MAX)], [Place::Command, on("a")]);
+    }
+}
