@@ -8,6 +8,8 @@ mod cluster;
 mod files;
 mod local;
 mod nodes;
+#[cfg(test)]
+mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -90,6 +92,10 @@ pub(crate) struct Loader<'a> {
     /// The latest map, and when it was asked for.
     map: Mutex<Option<(Arc<ShardMap>, Instant)>>,
     nodes: RefCell<Nodes>,
+    /// Held by the load that is next for a node, so that new loads do not overtake a repeated one.
+    node_queue: Mutex<()>,
+    /// When a node last completed a load.
+    succeeded_at: Cell<Instant>,
     /// See [`STALL_MIN`].
     stall: Cell<Duration>,
     /// The latest error of a node.
@@ -133,6 +139,8 @@ impl<'a> Loader<'a> {
             rate_shares: Semaphore::new(RATE_SHARES as usize),
             map: Mutex::new(None),
             nodes: RefCell::default(),
+            node_queue: Mutex::new(()),
+            succeeded_at: Cell::new(Instant::now()),
             stall: Cell::new(STALL_MIN),
             cause: RefCell::default(),
             has_noted_command: Cell::new(false),
@@ -258,12 +266,14 @@ impl<'a> Loader<'a> {
         request: &mut v1::LoadRequest,
     ) -> Result<Option<v1::LoadResponse>, LoadError> {
         let (mut failures, mut busy_since, mut refusal) = (0, None, None);
+        let mut failed_nodes = Vec::new();
         while failures < FAILURES_MAX {
-            let Some(turn) = self.node_turn().await? else { break };
+            let Some(turn) = self.node_turn(&failed_nodes).await? else { break };
             let address = turn.address.as_str();
             let error = match self.attempt(address, request).await {
                 Some(Ok(response)) => {
                     self.nodes.borrow_mut().succeeded(address);
+                    self.succeeded_at.set(Instant::now());
                     if let Some(refusal) = refusal
                         && !self.has_noted_node.replace(true)
                     {
@@ -281,11 +291,19 @@ impl<'a> Loader<'a> {
                 return Err(LoadError::Cluster(error));
             };
             self.nodes.borrow_mut().set_back(address, setback, Instant::now());
-            if setback == Setback::Unable {
-                refusal = Some(format!("node {address} loads no files: {error}"));
+            let mut is_waiting = false;
+            match setback {
+                Setback::Unable => {
+                    refusal = Some(format!("node {address} loads no files: {error}"));
+                }
+                Setback::Failed => failed_nodes.push(address.to_owned()),
+                // Nodes that complete other loads will have room for this one too.
+                Setback::Busy => {
+                    let since = *busy_since.get_or_insert_with(Instant::now);
+                    let waited = since.max(self.succeeded_at.get()).elapsed();
+                    is_waiting = waited < self.local.outage_max;
+                }
             }
-            let is_waiting = setback == Setback::Busy
-                && busy_since.get_or_insert_with(Instant::now).elapsed() < self.local.outage_max;
             failures += u32::from(!is_waiting);
             self.cause.replace(Some(error.to_string()));
             if Mutant::RetryTakesNewVersion.enabled() && request.version != 0 {
@@ -296,10 +314,11 @@ impl<'a> Loader<'a> {
     }
 
     /// Waits for a node with room. Returns `None` if no node is usable.
-    async fn node_turn(&self) -> Result<Option<NodeTurn<'_>>, LoadError> {
+    async fn node_turn(&self, failed: &[String]) -> Result<Option<NodeTurn<'_>>, LoadError> {
+        let _next = self.node_queue.lock().await;
         loop {
             self.map().await?;
-            let place = self.nodes.borrow_mut().take(Instant::now());
+            let place = self.nodes.borrow_mut().take(Instant::now(), failed);
             match place {
                 Place::Node(address) => return Ok(Some(NodeTurn { nodes: &self.nodes, address })),
                 Place::Later => sleep(ROOM_INTERVAL).await,

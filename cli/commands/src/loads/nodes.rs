@@ -78,6 +78,11 @@ impl Node {
     fn pause_at(&self, now: Instant) -> Option<Duration> {
         self.pause.filter(|(_, end)| *end > now).map(|(length, _)| length)
     }
+
+    /// Returns whether it takes loads, now or soon.
+    fn is_usable(&self, now: Instant) -> bool {
+        self.is_active && self.pause_at(now).is_none_or(|length| length <= PAUSE_AWAITED_MAX)
+    }
 }
 
 impl Nodes {
@@ -95,19 +100,23 @@ impl Nodes {
 
     /// Counts the nodes that take loads, now or soon.
     pub(super) fn usable(&self, now: Instant) -> usize {
-        let is_usable = |node: &&Node| {
-            node.is_active && node.pause_at(now).is_none_or(|length| length <= PAUSE_AWAITED_MAX)
-        };
-        self.0.values().filter(is_usable).count()
+        self.0.values().filter(|node| node.is_usable(now)).count()
     }
 
     /// Chooses the place of a load. On a node, it counts until [`Nodes::release`].
-    pub(super) fn take(&mut self, now: Instant) -> Place {
+    ///
+    /// It returns to a node on which it has `failed` only if no other is usable. While the others
+    /// are full, a dead node would otherwise get all its attempts.
+    pub(super) fn take(&mut self, now: Instant, failed: &[String]) -> Place {
         if self.usable(now) == 0 {
             return Place::Command;
         }
-        let free = self.0.iter_mut().filter(|(_, node)| {
-            node.is_active && node.running < LOADS_MAX && node.pause_at(now).is_none()
+        let has_other =
+            self.0.iter().any(|(address, node)| node.is_usable(now) && !failed.contains(address));
+        let free = self.0.iter_mut().filter(|(address, node)| {
+            let is_avoided = has_other && failed.contains(*address);
+            let has_room = node.running < LOADS_MAX && node.pause_at(now).is_none();
+            node.is_active && has_room && !is_avoided
         });
         let next = free.min_by_key(|(_, node)| (node.pause.is_some(), node.running, node.given));
         let Some((address, node)) = next else { return Place::Later };
@@ -158,12 +167,12 @@ mod tests {
     fn each_active_node_gets_four_loads() {
         let (mut nodes, now) = (nodes(&["a", "b"]), Instant::now());
         for _ in 0..LOADS_MAX {
-            assert_eq!([nodes.take(now), nodes.take(now)], [on("a"), on("b")]);
+            assert_eq!([nodes.take(now, &[]), nodes.take(now, &[])], [on("a"), on("b")]);
         }
-        assert_eq!(nodes.take(now), Place::Later);
+        assert_eq!(nodes.take(now, &[]), Place::Later);
         nodes.release("a");
         nodes.set_active(vec!["b".to_owned(), "c".to_owned()]);
-        assert_eq!(nodes.take(now), on("c"));
+        assert_eq!(nodes.take(now, &[]), on("c"));
         assert!(!nodes.is_active("a"));
     }
 
@@ -174,10 +183,13 @@ mod tests {
             now += PAUSE_MAX;
             nodes.set_back("a", Setback::Failed, now);
             nodes.set_back("a", Setback::Failed, now);
-            assert_eq!(nodes.take(now), place);
+            assert_eq!(nodes.take(now, &[]), place);
         }
         nodes.succeeded("a");
         nodes.set_back("a", Setback::Unable, now);
-        assert_eq!([nodes.take(now), nodes.take(now + PAUSE_MAX)], [Place::Command, on("a")]);
+        assert_eq!(
+            [nodes.take(now, &[]), nodes.take(now + PAUSE_MAX, &[])],
+            [Place::Command, on("a")]
+        );
     }
 }

@@ -41,7 +41,8 @@ pub(super) struct Script {
 /// Returns the client's error for a reason.
 pub(super) async fn error(cluster: &FakeCluster, client: &Client, reason: &str) -> Error {
     cluster.refuse(1, Refusal::new(reason));
-    client.put("refused", "").await.unwrap_err()
+    // The client would repeat a write after `VERSION_GONE`.
+    client.get("refused").await.unwrap_err()
 }
 
 /// Returns whether the name of a request's file contains a text.
