@@ -3,6 +3,9 @@
 //! An import reads no key and stores no result. Each record has one physical key, so a repeated or
 //! late import writes what is there already, or a version that a newer one hides.
 //!
+//! A key's versions may arrive in any order until the GC threshold passes them. The store's
+//! `filter` explains how a compaction that picked its files earlier allows for that.
+//!
 //! # A standby
 //!
 //! Compaction drops a tombstone at or below the GC threshold T, and assumes that no older version

@@ -415,6 +415,7 @@ impl RocksEngine {
             let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
             options.set_wait(self.write_buffer.has_flush_backlog(unflushed));
             options.set_allow_write_stall(true);
+            self.catch_up_filter();
             match self.write_buffer.count_flush_wait(|| self.db.flush_opt(&options)) {
                 // Writes are stalled. The data is buffered; the next write retries.
                 Err(error) if error.kind() == ErrorKind::TryAgain => {}
@@ -430,6 +431,13 @@ impl RocksEngine {
             }
         }
         Ok(())
+    }
+
+    /// Prepares the filter for the automatic compaction that a flush may cause. RocksDB counts one
+    /// as running before it picks its files, as long as the bottom-priority pool has no threads.
+    fn catch_up_filter(&self) {
+        let running = || self.db.property_int_value(properties::NUM_RUNNING_COMPACTIONS);
+        self.filter.catch_up_if(|| matches!(running(), Ok(Some(0))));
     }
 
     /// Writes all deferred records and disables deferral until the guard is dropped, so that
@@ -564,6 +572,7 @@ impl Engine for RocksEngine {
         options.set_wait(true);
         // Prefer slowing down writers to delaying the flush.
         options.set_allow_write_stall(true);
+        self.catch_up_filter();
         self.map_fatal(self.db.flush_opt(&options))?;
         self.check()
     }

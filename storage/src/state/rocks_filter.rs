@@ -60,7 +60,7 @@ impl CompactionFilterFactory for FilterFactory {
             old == OldVersions::LookedUp
         });
         let coverage = if context.is_full_compaction {
-            Coverage::All
+            self.filter.full_coverage(context.is_manual_compaction)
         } else if context.is_manual_compaction
             // The caller of a manual compaction keeps the database open. An automatic one could
             // drop the last reference and then wait for itself.
@@ -156,6 +156,61 @@ mod tests {
         fn has_newer(&mut self, _: &[u8], _: u64, _: u64) -> bool {
             unreachable!("only rewrites look for newer versions")
         }
+    }
+
+    /// Returns which tombstones, of versions 3 and 7, a full compaction drops if it starts now.
+    fn dropped_by_full(filter: &Arc<Filter>, is_manual_compaction: bool) -> [bool; 2] {
+        let mut factory = FilterFactory { filter: filter.clone(), db: Arc::default() };
+        let context = CompactionFilterContext { is_full_compaction: true, is_manual_compaction };
+        let mut pass = factory.create(context);
+        [(b"a", 3), (b"b", 7)].map(|(user_key, version)| {
+            let physical = key::data(1, user_key, version);
+            matches!(pass.filter(BOTTOM_LEVEL, &physical, &value::TOMBSTONE), Decision::Remove)
+        })
+    }
+
+    fn set_threshold(filter: &Filter, threshold: u64) {
+        filter.set(FilterState { clock: 9, threshold, ..FilterState::default() });
+    }
+
+    /// While the compaction waits for a thread, an import may write version 6 into a new file.
+    #[test]
+    fn queued_full_compaction_keeps_tombstones_above_the_threshold_of_its_request() {
+        let filter = Arc::new(Filter::default());
+        set_threshold(&filter, 5);
+        filter.during_request(|| {
+            set_threshold(&filter, 9);
+            filter.catch_up_if(|| true);
+            filter.during_request(|| assert_eq!(dropped_by_full(&filter, true), [true, false]));
+            assert_eq!(dropped_by_full(&filter, true), [true, false]);
+        });
+        filter.during_request(|| assert_eq!(dropped_by_full(&filter, true), [true, true]));
+    }
+
+    #[test]
+    fn automatic_full_compaction_keeps_tombstones_above_the_last_idle_threshold() {
+        let filter = Arc::new(Filter::default());
+        set_threshold(&filter, 5);
+        filter.catch_up_if(|| true);
+        set_threshold(&filter, 9);
+        filter.catch_up_if(|| false);
+        assert_eq!(dropped_by_full(&filter, false), [true, false]);
+        filter.catch_up_if(|| true);
+        assert_eq!(dropped_by_full(&filter, false), [true, true]);
+    }
+
+    #[test]
+    fn thresholds_from_before_a_standby_began_drop_no_tombstone() {
+        let filter = Arc::new(Filter::default());
+        set_threshold(&filter, 9);
+        filter.catch_up_if(|| true);
+        filter.during_request(|| {
+            set_threshold(&filter, 0);
+            set_threshold(&filter, 9);
+            for is_manual in [false, true] {
+                assert_eq!(dropped_by_full(&filter, is_manual), [false, false]);
+            }
+        });
     }
 
     #[test]

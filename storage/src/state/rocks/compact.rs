@@ -89,9 +89,8 @@ impl RocksEngine {
             if let Some(space) = &self.space {
                 space.update_limit(&self.dir);
             }
-            self.with_auto_flush(|| {
-                self.db.compact_range_opt(start.as_ref(), end.as_ref(), &options)
-            });
+            let compact = || self.db.compact_range_opt(start.as_ref(), end.as_ref(), &options);
+            self.with_auto_flush(|| self.filter.during_request(compact));
             drop(space);
             self.check_not_closing()?;
             self.check()?;

@@ -159,8 +159,8 @@ impl RocksEngine {
         options.unset_compression();
         options.set_output_file_size_limit(margin.file_bytes());
         let names = files.iter().map(|file| file.name.as_str());
-        let result =
-            as_rewrite(old, turn.on_admitted(), || self.db.compact_files(&options, names, level));
+        let compact = || self.db.compact_files(&options, names, level);
+        let result = as_rewrite(old, turn.on_admitted(), || self.filter.during_request(compact));
         drop(turn);
         self.check_not_closing()?;
         self.check()?;
