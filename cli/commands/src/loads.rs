@@ -14,6 +14,7 @@ mod tests;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -55,7 +56,8 @@ const MAP_AGE_MAX: Duration = Duration::from_secs(5);
 /// Wait before a load asks again for a node with room.
 const ROOM_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Shortest time after which a load on a node counts as stalled. It grows with the slowest load.
+/// Shortest time after which a load on a node counts as stalled. It grows for all loads with the
+/// slowest complete one, and for a repeated load with its own failed attempts.
 const STALL_MIN: Duration = Duration::from_secs(120);
 
 /// Longest timeout of a load on a node. A restore's version is too old by then.
@@ -80,6 +82,13 @@ pub(crate) enum Load {
     Changes(v1::LoadRequest, Vec<Change>),
 }
 
+/// The notes that were printed, so that none is repeated.
+#[derive(Default)]
+pub(crate) struct Noted {
+    command: AtomicBool,
+    node: AtomicBool,
+}
+
 /// Runs loads on the nodes or in the command. It works on its caller's task.
 pub(crate) struct Loader<'a> {
     local: Local,
@@ -96,12 +105,13 @@ pub(crate) struct Loader<'a> {
     node_queue: Mutex<()>,
     /// When a node last completed a load.
     succeeded_at: Cell<Instant>,
+    /// The loads that nodes have completed.
+    completed: Cell<usize>,
     /// See [`STALL_MIN`].
     stall: Cell<Duration>,
     /// The latest error of a node.
     cause: RefCell<Option<String>>,
-    has_noted_command: Cell<bool>,
-    has_noted_node: Cell<bool>,
+    noted: Arc<Noted>,
     /// The highest version of any load so far. Only a mutant reads it.
     version_max: Cell<u64>,
 }
@@ -141,10 +151,10 @@ impl<'a> Loader<'a> {
             nodes: RefCell::default(),
             node_queue: Mutex::new(()),
             succeeded_at: Cell::new(Instant::now()),
+            completed: Cell::new(0),
             stall: Cell::new(STALL_MIN),
             cause: RefCell::default(),
-            has_noted_command: Cell::new(false),
-            has_noted_node: Cell::new(false),
+            noted: Arc::default(),
             version_max: Cell::new(0),
         }
     }
@@ -152,6 +162,11 @@ impl<'a> Loader<'a> {
     /// Limits the bytes of keys and values that all loads together import in a second.
     pub(crate) fn with_rate(self, bytes_per_second: Option<u64>) -> Loader<'a> {
         Loader { bytes_per_second, ..self }
+    }
+
+    /// Leaves out the notes that other loaders of the same command have printed.
+    pub(crate) fn with_noted(self, noted: Arc<Noted>) -> Loader<'a> {
+        Loader { noted, ..self }
     }
 
     /// Runs loads, and yields their results in order, each with its tag. It takes a load from
@@ -250,7 +265,7 @@ impl<'a> Loader<'a> {
         }
         let response = self.local.load_file(&request, &map).await?;
         // Only now is it certain that the fault is not the file's.
-        if !self.has_noted_command.replace(true) {
+        if !self.noted.command.swap(true, Ordering::Relaxed) {
             let cause = self.cause.take().unwrap_or_else(|| "no node is active".to_owned());
             (self.note)(&printable(&format!(
                 "this command loads the backup's files itself, which is slower, because the nodes \
@@ -266,16 +281,20 @@ impl<'a> Loader<'a> {
         request: &mut v1::LoadRequest,
     ) -> Result<Option<v1::LoadResponse>, LoadError> {
         let (mut failures, mut busy_since, mut refusal) = (0, None, None);
-        let mut failed_nodes = Vec::new();
+        let (mut failed_nodes, mut stall) = (Vec::new(), Duration::ZERO);
         while failures < FAILURES_MAX {
             let Some(turn) = self.node_turn(&failed_nodes).await? else { break };
             let address = turn.address.as_str();
-            let error = match self.attempt(address, request).await {
+            let (began, completed) = (Instant::now(), self.completed.get());
+            stall = stall.max(self.stall.get());
+            let error = match self.attempt(address, request, stall).await {
                 Some(Ok(response)) => {
                     self.nodes.borrow_mut().succeeded(address);
                     self.succeeded_at.set(Instant::now());
+                    self.completed.set(self.completed.get() + 1);
+                    self.stall.set(self.stall.get().max(began.elapsed() * 3).min(TIMEOUT_MAX));
                     if let Some(refusal) = refusal
-                        && !self.has_noted_node.replace(true)
+                        && !self.noted.node.swap(true, Ordering::Relaxed)
                     {
                         (self.note)(&printable(&format!("{refusal}. {REMEDY}")));
                     }
@@ -287,16 +306,23 @@ impl<'a> Loader<'a> {
                     continue;
                 }
             };
-            let Some(setback) = Setback::of(error.kind()) else {
+            let Some(mut setback) = Setback::of(error.kind()) else {
                 return Err(LoadError::Cluster(error));
             };
+            // If all nodes are slow, a load is not overtaken by a whole round of others.
+            let is_overtaken = self.completed.get() - completed > self.at_once();
+            if setback == Setback::Failed && is_overtaken && began.elapsed() >= stall {
+                setback = Setback::Hung;
+            }
+            // On slow disks every load takes long, and cutting them short would never end.
+            stall = stall.max(began.elapsed() * 3).min(TIMEOUT_MAX);
             self.nodes.borrow_mut().set_back(address, setback, Instant::now());
             let mut is_waiting = false;
             match setback {
                 Setback::Unable => {
                     refusal = Some(format!("node {address} loads no files: {error}"));
                 }
-                Setback::Failed => failed_nodes.push(address.to_owned()),
+                Setback::Failed | Setback::Hung => failed_nodes.push(address.to_owned()),
                 // Nodes that complete other loads will have room for this one too.
                 Setback::Busy => {
                     let since = *busy_since.get_or_insert_with(Instant::now);
@@ -333,9 +359,10 @@ impl<'a> Loader<'a> {
         &self,
         address: &str,
         request: &v1::LoadRequest,
+        stall: Duration,
     ) -> Option<Result<v1::LoadResponse, Error>> {
         let paced = (2 * data::FULL_BYTES).checked_div(request.bytes_per_second).unwrap_or(0);
-        let timeout = (self.stall.get() + Duration::from_secs(paced)).min(TIMEOUT_MAX);
+        let timeout = (stall + Duration::from_secs(paced)).min(TIMEOUT_MAX);
         let has_left = async {
             while self.nodes.borrow().is_active(address) {
                 sleep(MAP_AGE_MAX).await;
@@ -343,17 +370,11 @@ impl<'a> Loader<'a> {
                 self.map().await.ok();
             }
         };
-        let began = Instant::now();
-        let result = tokio::select! {
+        tokio::select! {
             biased;
-            result = self.local.cluster.load(address, request.clone(), timeout) => result,
-            () = has_left => return None,
-        };
-        // On slow disks every load takes long, and cutting them short would never end.
-        if result.is_ok() || began.elapsed() >= self.stall.get() {
-            self.stall.set(self.stall.get().max(began.elapsed() * 3).min(TIMEOUT_MAX));
+            result = self.local.cluster.load(address, request.clone(), timeout) => Some(result),
+            () = has_left => None,
         }
-        Some(result)
     }
 
     /// Returns a recent map, or an older one while the cluster is away, and follows its nodes.

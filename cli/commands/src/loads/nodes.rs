@@ -13,9 +13,12 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// Longest pause for which loads wait. During a longer one, the node does not count as usable.
 const PAUSE_AWAITED_MAX: Duration = Duration::from_secs(2);
 
-/// Longest pause, which a node that cannot load gets at once. It is then asked again, because it
-/// may have been restarted with other settings.
+/// Longest pause after failures, which a node that cannot load gets at once. It is then asked
+/// again, because it may have been restarted with other settings.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Pause of a hung node. It is long, because each further try holds up loads for minutes.
+const PAUSE_HUNG: Duration = Duration::from_secs(1_800);
 
 /// An error of one node, which another node or the command may not have.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -24,6 +27,8 @@ pub(super) enum Setback {
     Busy,
     /// It has failed, stalled or gone away.
     Failed,
+    /// It has stalled while the others went on.
+    Hung,
     /// It cannot read the file, or does not load for this caller.
     Unable,
 }
@@ -141,6 +146,7 @@ impl Nodes {
         let Some(node) = self.0.get_mut(address) else { return };
         let length = match setback {
             Setback::Unable => PAUSE_MAX,
+            Setback::Hung => PAUSE_HUNG,
             _ if node.pause_at(now).is_some() => return,
             Setback::Busy => PAUSE_MIN,
             Setback::Failed => node.pause.map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(last * 2)),

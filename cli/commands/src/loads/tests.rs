@@ -17,6 +17,8 @@ const LOADS: usize = 60;
 struct SlowNodes {
     map: v1::ShardMap,
     room: BTreeMap<String, Semaphore>,
+    /// How long a load takes on each node.
+    times: BTreeMap<String, Duration>,
     refusal: Error,
 }
 
@@ -31,11 +33,14 @@ impl Cluster for SlowNodes {
         &'a self,
         address: &'a str,
         _request: v1::LoadRequest,
-        _timeout: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<v1::LoadResponse, Error>> {
         Box::pin(async move {
             let _turn = self.room[address].try_acquire().map_err(|_| self.refusal.clone())?;
-            sleep(LOAD_TIME).await;
+            sleep(self.times[address].min(timeout)).await;
+            if self.times[address] > timeout {
+                return Err(self.refusal.clone());
+            }
             Ok(v1::LoadResponse::default())
         })
     }
@@ -45,30 +50,46 @@ impl Cluster for SlowNodes {
     }
 }
 
-/// Runs loads that would fail in the command, on three nodes with this much room.
-async fn load_all(room: [usize; 3], refusal: Refusal) {
+/// Runs loads that would fail in the command, on three nodes with this much room and these times
+/// for a load. Returns how long they took.
+async fn load_all(room: [usize; 3], times: [Duration; 3], refusal: Refusal) -> Duration {
     let cluster = FakeCluster::shape().start();
     let client = cluster.client().await;
     let (_, map) = client.admin().diagnosis().map_with_wire().await.unwrap();
     cluster.refuse(1, refusal);
     let refusal = client.get("refused").await.unwrap_err();
     let room = ["a", "b", "c"].map(str::to_owned).into_iter().zip(room.map(Semaphore::new));
-    let nodes = Arc::new(SlowNodes { map, room: room.collect(), refusal });
+    let times = ["a", "b", "c"].map(str::to_owned).into_iter().zip(times).collect();
+    let nodes = Arc::new(SlowNodes { map, room: room.collect(), times, refusal });
     let bucket = MemoryBuckets::default().open(&BucketUrl::parse("/b/main").unwrap()).unwrap();
     let note = |_: &str| {};
     let loader = Loader::new(nodes, bucket, Keys::default(), 2 * LOAD_TIME, &note);
     let load = |number| Ok::<_, LoadError>((number, Load::File(v1::LoadRequest::default())));
+    let began = Instant::now();
     let loaded: Vec<_> = loader.run(stream::iter(0..LOADS).map(load)).try_collect().await.unwrap();
     assert!(loaded.into_iter().map(|(number, _)| number).eq(0..LOADS));
+    began.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_loads_of_a_dead_node_wait_for_the_other_nodes() {
-    load_all([LOADS_MAX, 0, LOADS_MAX], Refusal::new("INTERNAL")).await;
+    load_all([LOADS_MAX, 0, LOADS_MAX], [LOAD_TIME; 3], Refusal::new("INTERNAL")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_node_costs_one_timeout() {
+    let times = [LOAD_TIME, Duration::MAX, LOAD_TIME];
+    let took = load_all([LOADS_MAX; 3], times, Refusal::new("INTERNAL")).await;
+    assert!(took < 2 * STALL_MIN, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_are_all_slow_get_their_time() {
+    load_all([LOADS_MAX; 3], [2 * STALL_MIN; 3], Refusal::new("INTERNAL")).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn loads_wait_for_overloaded_nodes_while_those_complete_others() {
     // The delay exceeds the timeout, so the client returns the refusal at once.
-    load_all([1, 0, 1], Refusal::overloaded(Duration::from_secs(60))).await;
+    load_all([1, 0, 1], [LOAD_TIME; 3], Refusal::overloaded(Duration::from_secs(60))).await;
 }

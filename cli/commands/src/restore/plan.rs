@@ -18,6 +18,7 @@ use coracle_proto::{ring, v1};
 
 use crate::args::{At, SourceArgs};
 use crate::failure::Failure;
+use crate::loads::Noted;
 use crate::quote::printable;
 use crate::world::Environment;
 
@@ -110,6 +111,8 @@ pub(super) struct Plan {
     pub(super) environment: Environment,
     /// Whether loads fill the keyspaces, instead of conditional writes.
     pub(super) is_loaded: bool,
+    /// Shared by the loaders of the check and of each attempt.
+    pub(super) noted: Arc<Noted>,
     /// The selected changes since the base, if they are merged.
     pub(super) changes: Option<Arc<LastChanges>>,
     /// The deltas, if they are replayed instead.
@@ -127,6 +130,7 @@ impl Plan {
             moment,
             environment: Environment::current(),
             is_loaded: false,
+            noted: Arc::default(),
             changes: None,
             replay: None,
             keyspaces,

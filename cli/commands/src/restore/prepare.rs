@@ -1,13 +1,13 @@
 //! Does all that precedes a restore's first change: chooses the moment and the way of its records,
 //! reads its deltas, collects the erasures, and checks that the keyspaces can take the records.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::Change;
 use coracle_backup::erasures::{Erasures, version_ms};
 use coracle_backup::location::Location;
+use coracle_backup::manifest::FileEntry;
 use coracle_backup::moment::Moment;
 use coracle_backup::{Error as BucketError, Keys, data};
 use coracle_client::admin::OperationId;
@@ -46,6 +46,9 @@ const DELETIONS_SPAN: u64 = 60_000 << 16;
 
 /// File lists that are read at once. They are small, so latency dominates.
 const LISTS_IN_FLIGHT: usize = 8;
+
+/// Files whose sizes are asked for at once. At 20 ms for each, a terabyte takes 40 seconds.
+const SIZES_IN_FLIGHT: usize = 32;
 
 /// Size of the deltas, in bases, up to which they are replayed. Beyond: they are mostly overwrites,
 /// which a merge drops at a sixth of the cost.
@@ -174,19 +177,19 @@ async fn try_replay(
         output.note(&format!("{merging} they are much larger than the base"));
         return Ok(());
     };
-    // The cluster has accepted the same request without the deltas, so their size is the cause.
     match control.begin(&plan.request(true)).await {
-        Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
-        Err(_) => {
-            output.note(&format!("{merging} the nodes lack the disk space for all their changes"));
+        // A lack of disk space has this exit code. A merge needs less, and mends no other refusal.
+        Err(failure) if failure.exit == Exit::Overloaded => {
+            output.note(&format!("{merging} the cluster refuses a replay ({})", failure.what));
             plan.replay = None;
             Ok(())
         }
+        Err(failure) => Err(failure),
         Ok(_) => {
             let (bucket, keys) = (backup.bucket.clone(), backup.keys.clone());
             let note = |text: &str| output.note(text);
             let loader = Loader::new(control.cluster(), bucket, keys, OUTAGE_MAX, &note);
-            check_files(plan, replay, &loader, output).await
+            check_files(plan, replay, &loader.with_noted(plan.noted.clone()), output).await
         }
     }
 }
@@ -328,27 +331,34 @@ async fn check_present(plan: &Plan, backup: &Location) -> Result<(), Failure> {
     })
 }
 
+/// Asks for each file, because a listing of their folder would grow with the base.
 async fn find_files(plan: &Plan) -> Result<(), BucketError> {
-    let (base, bucket) = (&plan.moment.base, plan.moment.base.bucket());
-    let listing = fetch(|| bucket.list(base.folder())).await?;
-    let sizes: BTreeMap<String, u64> = listing.objects.into_iter().collect();
+    let base = &plan.moment.base;
     let lists = plan.arcs().into_iter().map(|arc| fetch(move || base.files(arc)));
-    let mut lists = stream::iter(lists.collect::<Vec<_>>()).buffered(LISTS_IN_FLIGHT);
-    while let Some(files) = lists.try_next().await? {
-        for file in files.iter().filter(|file| plan.needs(file)) {
-            let (name, expected) = (&file.object.name, file.object.size);
-            let object = bucket.url().object(name);
-            match name.rsplit_once('/').and_then(|(_, last)| sizes.get(last)) {
-                None => return Err(BucketError::Missing { object }),
-                Some(size) if *size != expected => {
-                    let why = format!("it has {size} bytes, but was written with {expected}");
-                    return Err(BucketError::Damaged { object, why });
-                }
-                Some(_) => {}
-            }
-        }
+    stream::iter(lists.collect::<Vec<_>>())
+        .buffered(LISTS_IN_FLIGHT)
+        .map_ok(|files| stream::iter(files).map(Ok::<_, BucketError>))
+        .try_flatten()
+        .map_ok(|file| find_file(plan, file))
+        .try_buffered(SIZES_IN_FLIGHT)
+        .try_collect::<()>()
+        .await
+}
+
+async fn find_file(plan: &Plan, file: FileEntry) -> Result<(), BucketError> {
+    if !plan.needs(&file) {
+        return Ok(());
     }
-    Ok(())
+    let (bucket, name, expected) = (plan.moment.base.bucket(), &file.object.name, file.object.size);
+    let object = bucket.url().object(name);
+    match fetch(|| bucket.size(name)).await? {
+        None => Err(BucketError::Missing { object }),
+        Some(size) if size != expected => {
+            let why = format!("it has {size} bytes, but was written with {expected}");
+            Err(BucketError::Damaged { object, why })
+        }
+        Some(_) => Ok(()),
+    }
 }
 
 /// Plans a new restore of the moment that the options name.

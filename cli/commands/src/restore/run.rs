@@ -335,6 +335,7 @@ impl<'a, C: Control> Run<'a, C> {
             true => {
                 let (bucket, keys) = (self.plan.moment.base.bucket().clone(), self.keys.clone());
                 let loader = Loader::new(self.control.cluster(), bucket, keys, OUTAGE_MAX, &note);
+                let loader = loader.with_noted(self.plan.noted.clone());
                 let versions = Versions::new(self.control, &self.plan, here, self.fence.get())?;
                 Some((loader.with_rate(self.plan.options.bytes_per_second), versions))
             }
@@ -411,7 +412,8 @@ impl<'a, C: Control> Run<'a, C> {
     /// Records why the run stops, and builds its error.
     async fn pause(&self, stop: Stop, older: Option<&str>) -> Failure {
         let (keyspaces, mode) = (self.plan.names(), self.plan.options.mode);
-        let stopped = Stopped { id: self.id, mode, keyspaces: &keyspaces, older };
+        let deltas = layout::deltas(self.plan.moment.series.folder());
+        let stopped = Stopped { id: self.id, mode, keyspaces: &keyspaces, older, deltas: &deltas };
         let message = match &stop {
             Stop::Superseded(_) => return stopped.failure(stop),
             Stop::Damaged(error) => error.to_string(),

@@ -1,5 +1,6 @@
 //! Words the end of a run: what was restored, or why it stopped and what to do next.
 
+use coracle_backup::Error as BucketError;
 use coracle_client::admin::OperationId;
 use serde::Serialize;
 
@@ -223,6 +224,8 @@ pub(super) struct Stopped<'a> {
     pub(super) keyspaces: &'a [String],
     /// The flags that reach the same moment from the base before this one.
     pub(super) older: Option<&'a str>,
+    /// The folder of the moment's deltas.
+    pub(super) deltas: &'a str,
 }
 
 impl Stopped<'_> {
@@ -234,7 +237,7 @@ impl Stopped<'_> {
                 return Failure::new(Exit::Precondition, what).next("coracle operation ls");
             }
             Stop::Damaged(error) => {
-                source::failure("read the backup", &error).next(self.after_damage())
+                source::failure("read the backup", &error).next(self.after_damage(&error))
             }
             Stop::Interrupted => self.continuable(Failure::new(Exit::Interrupted, "interrupted")),
             Stop::Failed(failure) | Stop::VersionGone(failure) => self.continuable(failure),
@@ -261,12 +264,21 @@ impl Stopped<'_> {
         ))
     }
 
-    fn after_damage(&self) -> String {
+    fn after_damage(&self, error: &BucketError) -> String {
         let repair = "put back a good copy of the object and run the same command";
-        let Some(older) = self.older else { return format!("{repair}; there is no older base") };
         let cancel = self.id.map_or(String::new(), |id| format!("coracle operation cancel {id}, "));
         let replace =
             if self.id.is_some() && self.mode == Mode::Closed { "--replace " } else { "" };
+        if let BucketError::Missing { object } | BucketError::Damaged { object, .. } = error
+            && object.contains(self.deltas)
+        {
+            // An older base would need the same delta.
+            return format!(
+                "{repair}, unless --keep has pruned it meanwhile. Or use another moment that \
+                 coracle backup ls shows: {cancel}restore with {replace}--at TIME"
+            );
+        }
+        let Some(older) = self.older else { return format!("{repair}; there is no older base") };
         format!(
             "{repair}. Or use the base before it and the deltas since: {cancel}restore with \
              {replace}{older}"

@@ -32,6 +32,10 @@ pub(super) struct FakeLoads {
 pub(super) struct Script {
     /// Whether the nodes refuse every load.
     pub(super) is_unable: bool,
+    /// The nodes' keys.
+    pub(super) keys: Keys,
+    /// The expiry of the latest imported record, which its write lacks.
+    pub(super) expires_at_ms: u64,
     /// Each fails one load of the file whose name contains the text.
     pub(super) failures: Vec<(String, Error)>,
     /// The loads that nodes were asked for, except checks, each after the node's address.
@@ -95,7 +99,8 @@ impl Cluster for FakeLoads {
                 tokio::time::sleep(FAILURE_DELAY).await;
                 return Err(error);
             }
-            let ((_, map), keys) = (Cluster::map(self).await?, Keys::default());
+            let (_, map) = Cluster::map(self).await?;
+            let keys = self.script.lock().unwrap().keys.clone();
             load::load(&request, &*self.bucket, &keys, &map, self).await.map_err(|it| match it {
                 LoadError::Read(_) => self.not_allowed.clone(),
                 LoadError::Import(error) => error,
@@ -116,6 +121,7 @@ impl Cluster for FakeLoads {
                     continue;
                 }
                 *known = request.position;
+                self.script.lock().unwrap().expires_at_ms = record.expires_at_ms;
                 if record.deleted {
                     keyspace.delete(record.key).await?;
                 } else {

@@ -55,6 +55,8 @@ pub(super) struct Fixture {
     pub(super) client: Client,
     pub(super) buckets: MemoryBuckets,
     bucket: Arc<dyn Bucket>,
+    /// The keys of the next objects, and of the command.
+    pub(super) keys: Keys,
     /// The cluster's time at the start.
     pub(super) now_ms: u64,
     /// The unfinished restore, and its position.
@@ -139,6 +141,7 @@ impl Fixture {
             cluster,
             client,
             buckets,
+            keys: Keys::default(),
             job: RefCell::default(),
             updates: RefCell::default(),
             fences: RefCell::default(),
@@ -182,11 +185,11 @@ impl Fixture {
 
     /// Puts a marker into the first series.
     pub(super) async fn supersede(&self, marker: Successor) {
-        marker.put(&*self.bucket, &self.series(0), &Keys::default(), [0; 32]).await.unwrap();
+        marker.put(&*self.bucket, &self.series(0), &self.keys, [0; 32]).await.unwrap();
     }
 
     pub(super) async fn location(&self) -> Location {
-        Location::read(self.bucket.clone(), Keys::default()).await.unwrap()
+        Location::read(self.bucket.clone(), self.keys.clone()).await.unwrap()
     }
 
     /// Returns the URL of an arc's first file.
@@ -211,7 +214,7 @@ impl Fixture {
         };
         let series = layout::series(self.hour(begun), &cluster_id);
         let folder = layout::base(&series, self.hour(hour) << 16);
-        let (keys, mut arcs) = (Keys::default(), Vec::new());
+        let (keys, mut arcs) = (self.keys.clone(), Vec::new());
         let put = |name: &str, bytes| self.buckets.insert(&self.bucket.url().object(name), bytes);
         records.sort_by_key(|record| (record.keyspace, record.key.clone()));
         for arc in 0..ARCS {
@@ -266,7 +269,7 @@ impl Fixture {
         let mut inline = Vec::new();
         changes.iter().for_each(|change| delta::encode(change, &mut inline));
         let new = NewDelta { name, state, inline: inline.into(), ..NewDelta::default() };
-        let opened = Series::new(self.bucket.clone(), &series, Keys::default());
+        let opened = Series::new(self.bucket.clone(), &series, self.keys.clone());
         DeltaWriter::new(opened).put(&new, [0; 32]).await.unwrap();
         self.bucket.url().object(&layout::delta(&series, name.from, name.to))
     }
@@ -278,7 +281,7 @@ impl Fixture {
         state: State,
         files: &[Vec<delta::Change>],
     ) -> Vec<String> {
-        let (series, keys) = (self.series(self.begun.get()), Keys::default());
+        let (series, keys) = (self.series(self.begun.get()), self.keys.clone());
         let name = DeltaName { from: self.hour(hour - 1) << 16, to: self.hour(hour) << 16 };
         let (mut new, mut urls) = (NewDelta { name, state, ..NewDelta::default() }, Vec::new());
         for (number, changes) in (0..).zip(files) {

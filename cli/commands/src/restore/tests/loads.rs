@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use coracle_backup::data::Record;
 use coracle_backup::delta::{Change, State};
 use coracle_backup::erasures::Known;
+use coracle_backup::{Key, Keys};
 use coracle_client::admin::RestoreStep;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::v1;
@@ -245,4 +247,43 @@ async fn a_rate_spreads_the_loads_over_time() {
     fixture.restore("-k users --rate 300").await.unwrap();
     assert!(began.elapsed().as_millis() >= 300, "90 bytes took {:?}", began.elapsed());
     assert_eq!(fixture.script().asked.len(), 10);
+}
+
+#[tokio::test]
+async fn an_encrypted_backup_is_loaded_by_whoever_has_its_key() {
+    let mut fixture = Fixture::with_loads().await;
+    fixture.keys = Keys::new(vec![Key::parse(&[7; 32]).unwrap()]);
+    fixture.script().keys = fixture.keys.clone();
+    let files = history(&fixture).await;
+    fixture.restore("-k users").await.unwrap();
+    assert_eq!(differences(&fixture).await, LATEST);
+    assert_eq!(asked_for(&fixture, &files[0]).len(), 1);
+
+    fixture.script().keys = Keys::default();
+    fixture.restore("-k users --as then").await.unwrap();
+    assert_eq!(fixture.contents("then").await, fixture.contents("users").await);
+}
+
+#[tokio::test]
+async fn a_renewed_record_gets_the_time_that_it_had_left() {
+    let fixture = Fixture::with_loads().await;
+    fixture.add_base(1, vec![Record { expires_at_ms: fixture.hour(2), ..record(USERS, "a", "b") }]);
+    let counts = fixture.restore("-k users").await.unwrap().counts;
+    assert_eq!((counts.restored, counts.expired), (0, 1));
+    let counts = fixture.restore("-k users --renew-ttl").await.unwrap().counts;
+    assert_eq!((counts.restored, counts.expired), (1, 0));
+    let (renewed, expires_at_ms) = (fixture.now_ms + 3_600_000, fixture.script().expires_at_ms);
+    assert!((renewed..renewed + 60_000).contains(&expires_at_ms), "{expires_at_ms}");
+}
+
+#[tokio::test]
+async fn a_delta_that_is_pruned_after_its_check_leads_to_another_moment() {
+    let fixture = Fixture::with_loads().await;
+    let file = history(&fixture).await.remove(4);
+    let prepared = fixture.prepare("-k users").await.unwrap();
+    fixture.buckets.remove(&file);
+    let failure = fixture.execute(prepared).await.unwrap_err();
+    assert!(failure.what.contains(&file) && failure.what.ends_with("stays closed"), "{failure:?}");
+    let next = failure.next.unwrap();
+    assert!(next.contains("pruned") && next.ends_with("--replace --at TIME"), "{next}");
 }
