@@ -351,7 +351,12 @@ async fn find_file(plan: &Plan, file: FileEntry) -> Result<(), BucketError> {
     }
     let (bucket, name, expected) = (plan.moment.base.bucket(), &file.object.name, file.object.size);
     let object = bucket.url().object(name);
-    match fetch(|| bucket.size(name)).await? {
+    let size = match fetch(|| bucket.size(name)).await {
+        // Ceph denies access to a missing object if the right to list is limited to a prefix.
+        Err(BucketError::Denied { .. }) if is_unlisted(plan, name).await => None,
+        result => result?,
+    };
+    match size {
         None => Err(BucketError::Missing { object }),
         Some(size) if size != expected => {
             let why = format!("it has {size} bytes, but was written with {expected}");
@@ -359,6 +364,12 @@ async fn find_file(plan: &Plan, file: FileEntry) -> Result<(), BucketError> {
         }
         Some(_) => Ok(()),
     }
+}
+
+async fn is_unlisted(plan: &Plan, name: &str) -> bool {
+    let (folder, last) = name.rsplit_once('/').unwrap_or(("", name));
+    let listing = plan.moment.base.bucket().list(folder).await;
+    listing.is_ok_and(|listing| listing.objects.iter().all(|(object, _)| object != last))
 }
 
 /// Plans a new restore of the moment that the options name.
