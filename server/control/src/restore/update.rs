@@ -186,6 +186,7 @@ pub(super) fn stop_imports(
 ) -> Result<Option<v1::Keyspace>, Fault> {
     let index = check_request(map, restores, request, ctx)?;
     let has_imports = formats::from_wire(map.active_version) >= formats::RESTORE_IMPORTS;
+    let carried: Vec<u64> = map.keyspaces.iter().map(|keyspace| keyspace.fence).collect();
     let keyspace = &mut map.keyspaces[index];
     // No run writes before the closing is confirmed.
     if !has_imports || restores.may_seem_open(keyspace) {
@@ -193,7 +194,9 @@ pub(super) fn stop_imports(
     }
     let closes = |it: &&mut Restore| !it.is_in_place() && it.has_used(keyspace.fence);
     let Some(restore) = restores.list.iter_mut().find(closes) else { return Ok(None) };
-    // If the opening fails, the next attempt must recognize the keyspace.
+    // If the opening fails, the next attempt must recognize the keyspace. So the fences that still
+    // close one are forgotten last.
+    restore.earlier_fences.sort_by_key(|earlier| carried.contains(earlier));
     restore.remember_fence(fence);
     restores.set_fence(keyspace, fence, map.epoch);
     Ok(Some(keyspace.clone()))

@@ -161,6 +161,26 @@ fn opening_or_deleting_a_keyspace_ends_its_restore() {
 }
 
 #[test]
+fn a_keyspace_whose_opening_has_failed_stays_known_while_many_others_open() {
+    let mut world = World::new();
+    world.records.map.active_version = coracle_proto::formats::RESTORE_IMPORTS;
+    let others: Vec<String> = (0..40).map(|number| format!("other{number}")).collect();
+    let names: Vec<&str> = ["users"].into_iter().chain(others.iter().map(String::as_str)).collect();
+    world.begin(&request(&names, 5)).unwrap();
+    for (name, fence) in names.into_iter().chain(["users"]).zip(100..) {
+        let request = v1::SetKeyspaceClosedRequest { name: name.to_owned(), closed: false };
+        let stopped = world.change(|records, restores, ctx| {
+            update::stop_imports(&mut records.map, restores, &request, fence, ctx)
+        });
+        assert!(stopped.unwrap().is_some(), "{name} may hold imports");
+        world.restores.pending.clear();
+        if name != "users" {
+            world.set_closed(name, false).unwrap();
+        }
+    }
+}
+
+#[test]
 fn closing_and_opening_are_idempotent_and_raise_the_revision() {
     let mut world = World::new();
     assert_refused(world.set_closed("orders", true), Reason::UnknownKeyspace, "orders");
