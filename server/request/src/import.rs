@@ -29,7 +29,7 @@ use super::commit::locked::locked;
 use super::context::{Origin, RequestContext};
 use super::error::{ServeError, mismatched};
 use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
-use super::router::Router;
+use super::router::{Router, VERSION_AHEAD_MS};
 use super::shard_request::{ShardOp, ShardRequest, open_keyspace};
 
 /// Records per import, which bound the time to apply its entry. More are refused with `TOO_LARGE`.
@@ -254,8 +254,10 @@ pub(super) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result
 /// Refuses a version from the future, which the sending node lets pass while its clock is wrong.
 pub(super) fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
     router.parts.clock.check()?;
-    let read = v1::ReadOptions { at_version: part.highest_version(), ..Default::default() };
-    router.check_read_version(&read).map_err(|_| GroupError::ClockOutOfBound.into())
+    if HybridTime(part.highest_version()).ms() > router.now_ms() + VERSION_AHEAD_MS {
+        return Err(GroupError::ClockOutOfBound.into());
+    }
+    Ok(())
 }
 
 /// Serves a part on the local replica. That of a restore is read back.

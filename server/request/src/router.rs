@@ -52,7 +52,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum lead of a read's version over this node's time. Two clocks differ by at most two bounds,
 /// and a reader can push a leader one bound further.
-const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
+pub(crate) const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
 
 /// Reason why a forwarded request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
