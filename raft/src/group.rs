@@ -553,7 +553,7 @@ impl Group {
         // The core renews the lease a little after a request has arrived.
         let lead = self.campaigns.silence().saturating_sub(self.timing.heartbeat / 10);
         // The second campaign would abandon a pre-vote that is still under way.
-        let has_time = lead > self.timing.stretch(self.timing.heartbeat / 10, 1);
+        let has_time = lead > self.timing.stretch_for_voters(self.timing.heartbeat / 10, 1);
         // A worse rank would overtake the best one's second campaign.
         let early = (has_time && pause.is_zero()).then(|| late - lead.min(self.timing.lease()));
         let campaign = async move {
@@ -581,7 +581,7 @@ impl Group {
         let preferred = self.context.leader_ranks.lock().clone();
         let rank = crate::successor::campaign_rank(status, self.replica, &preferred)?;
         // A campaign takes one round trip for the pre-vote, and one for the vote.
-        Some(self.timing.stretch(self.timing.heartbeat / 2, 2) * rank)
+        Some(self.timing.stretch_for_voters(self.timing.heartbeat / 2, 2) * rank)
     }
 
     /// Lifts the vote embargo at `end`, and campaigns unless a leader has been heard. openraft gives

@@ -40,6 +40,9 @@ const WINDOW_ROUND_TRIP: Duration = Duration::from_millis(125);
 /// votes and the first heartbeat, and one to spare.
 pub const TRANSFER_ROUND_TRIPS: u32 = 5;
 
+/// Round trips between voters for which the settings lengthen the lease.
+const ROUND_TRIPS_PER_LEASE: u32 = 6;
+
 /// Heartbeats within a lease, at least.
 const HEARTBEATS_PER_LEASE: u32 = 5;
 /// Shortest interval between heartbeats.
@@ -54,8 +57,11 @@ pub struct Timing {
     pub election_min: Duration,
     /// Longest election timeout; also the lease.
     pub election_max: Duration,
-    /// The longest round trip between two nodes. The timeouts above already allow for it.
+    /// The longest round trip between two nodes.
     pub round_trip: Duration,
+    /// The longest round trip to a node with which this one votes. The heartbeat interval and the
+    /// election timeouts already allow for it.
+    pub voter_round_trip: Duration,
 }
 
 impl Default for Timing {
@@ -65,6 +71,7 @@ impl Default for Timing {
             election_min: Duration::from_millis(250),
             election_max: Duration::from_millis(500),
             round_trip: Duration::ZERO,
+            voter_round_trip: Duration::ZERO,
         }
     }
 }
@@ -78,6 +85,17 @@ impl Timing {
     /// Lengthens a timeout that suits nearby nodes, for a wait that takes up to `round_trips`.
     pub fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
         timeout + self.round_trip * round_trips
+    }
+
+    /// Lengthens a wait of an election, in which only voters take part.
+    pub(crate) fn stretch_for_voters(&self, wait: Duration, round_trips: u32) -> Duration {
+        wait + self.voter_round_trip * round_trips
+    }
+
+    /// Returns the lease as it would be if the most distant nodes voted. It measures the waits for
+    /// requests that may involve any node, and never bounds a read under the lease.
+    pub(crate) fn distant_lease(&self) -> Duration {
+        self.lease() + self.round_trip.saturating_sub(self.voter_round_trip) * ROUND_TRIPS_PER_LEASE
     }
 
     /// Widens a window that suits nearby nodes, so that distant ones get a similar rate.

@@ -304,7 +304,8 @@ impl ProposerTask {
             self.handle.unanswered.lock().prune(now);
         }
         // Between regions every entry is slow, and waiting for it would add a round trip.
-        if completion.latency >= BATCH_DELAY_MAX && self.context.timing().round_trip.is_zero() {
+        if completion.latency >= BATCH_DELAY_MAX && self.context.timing().voter_round_trip.is_zero()
+        {
             self.pacer.report_slow_entry();
         }
         let pending = self.handle.queue.lock().items.len();

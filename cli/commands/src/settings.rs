@@ -72,6 +72,7 @@ fn flags(settings: &Settings) -> Vec<Flag> {
         ("--credentials", "tls.credentials", &credentials),
         ("--node-name", "tls.node_name", &settings.node_name),
         ("--round-trip", "raft.round_trip", &settings.round_trip),
+        ("--voter-round-trip", "raft.voter_round_trip", &settings.voter_round_trip),
         ("--log-format", "observability.log_format", &settings.log_format),
         ("--log", "observability.log_filter", &settings.log),
     ];

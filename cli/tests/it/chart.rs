@@ -185,15 +185,20 @@ fn seeds_follow_the_replicas_and_restart_no_pod() {
 
 #[test]
 fn a_release_in_one_region_finds_the_others() {
-    let set =
-        "bootstrap=false,region=fra,roundTrip=250ms,seeds={ams.example:7500,lon.example:7500}";
+    let set = "bootstrap=false,region=fra,roundTrip=250ms,voterRoundTrip=20ms,\
+         seeds={ams.example:7500,lon.example:7500}";
     let (rendered, home) = (Rendered::new("trial", set), home());
     let own = "coracle-0.coracle-headless.db.svc.cluster.local:7500";
     let seeds = format!("{own},ams.example:7500,lon.example:7500");
     assert_eq!(rendered.env()["CORACLE__CLUSTER__JOIN"], seeds);
     let mut show = coracle(home.path(), &["config", "show"]);
     let shown = stdout(&show.envs(rendered.env()).output().unwrap());
-    for setting in ["region = \"fra\"", "round_trip = \"250ms\"", "bootstrap_expect = 0"] {
+    for setting in [
+        "region = \"fra\"",
+        "round_trip = \"250ms\"",
+        "voter_round_trip = \"20ms\"",
+        "bootstrap_expect = 0",
+    ] {
         assert!(shown.contains(setting), "{setting}:\n{shown}");
     }
 }
@@ -373,6 +378,7 @@ fn bad_values_are_refused_with_a_remedy() {
         ("config.node.slot=1", "is set by the chart"),
         ("persistence.whenScaled=Delete", "needs autoscaling.enabled and autoscaling.guard"),
         ("roundTrip=1s", "/roundTrip"),
+        ("roundTrip=10ms,voterRoundTrip=20ms", "Set roundTrip to at least 20ms"),
         ("replicaCount=5", "replicaCount"),
         ("replicas=three", "want integer"),
         ("antiAffinity=none", "'hard', 'soft'"),

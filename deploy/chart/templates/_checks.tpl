@@ -57,6 +57,7 @@
   "node.stop_delay" "Use the value stopDelaySeconds"
   "node.zone" "It comes from the pod's zone label, or from CORACLE__NODE__ZONE in extraEnv"
   "raft.round_trip" "Use the value roundTrip"
+  "raft.voter_round_trip" "Use the value voterRoundTrip"
   "tls.credentials" "Use the value credentials"
 -}}
 {{- $known := dict -}}

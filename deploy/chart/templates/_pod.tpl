@@ -184,6 +184,12 @@ spec:
 {{- with $values.roundTrip }}
 - {name: CORACLE__RAFT__ROUND_TRIP, value: {{ quote . }}}
 {{- end }}
+{{- with $values.voterRoundTrip }}
+{{- if gt (trimSuffix "ms" . | atoi) (trimSuffix "ms" ($values.roundTrip | default "0ms") | atoi) }}
+{{- fail (printf "voterRoundTrip is more than roundTrip. Set roundTrip to at least %s" .) }}
+{{- end }}
+- {name: CORACLE__RAFT__VOTER_ROUND_TRIP, value: {{ quote . }}}
+{{- end }}
 - {name: CORACLE__NODE__DATA_DIR, value: /var/lib/coracle}
 - {name: CORACLE__NODE__STOP_DELAY, value: "{{ int $values.stopDelaySeconds }}s"}
 {{- with (($values.resources).requests).cpu }}

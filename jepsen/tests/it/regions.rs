@@ -10,7 +10,7 @@ use coracle_proto::shard_map::{NodeId, Shard};
 use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
-use crate::clocks::{led_by, run};
+use crate::clocks::{led_by, new_client, run};
 use crate::sick_nodes::until;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -96,4 +96,60 @@ fn leaders_wait_30_seconds_after_a_short_cut_of_the_home() {
         until("the leaders return", || led_by(cluster, 0) > 0).await;
         assert!(healed.elapsed() >= 29 * SECOND, "after {:?}", healed.elapsed());
     });
+}
+
+/// Returns how long three near voters take to replace a lost one's leaders. Their read replica is
+/// 300 ms away, and must keep up before and after.
+fn failover_with_a_distant_read_replica(voter_round_trip: Option<&str>) -> Duration {
+    run(4, async |cluster| {
+        cluster.net.set_distance(0, 1, 150);
+        cluster.net.set_distance(1, 0, 150);
+        (0..4).for_each(|at| cluster.net.place(&cluster.name(at), usize::from(at == 3)));
+        for (at, region) in REGIONS.into_iter().chain(["syd"]).enumerate() {
+            cluster.set(at, "raft.round_trip", "330ms".to_owned());
+            if let Some(value) = voter_round_trip {
+                cluster.set(at, "raft.voter_round_trip", value.to_owned());
+            }
+            boot_in(cluster, at, region).await;
+        }
+        let admin = cluster.client("operator").connect_lazy().expect("a client").admin();
+        let init = Init { shards: 2, replicas: 3, nodes: 4 };
+        let layout = Layout::new(REGIONS).voters(3).read_replicas("syd", 1);
+        admin.init_with_layout(init, ForRestore::default(), &layout).await.expect("a cluster");
+        assert_read_replica_keeps_up(cluster).await;
+        until("the leaders are at home", || led_by(cluster, 0) == GROUPS).await;
+        cluster.crash(0, Down::Power, Loss::All);
+        let crashed = Instant::now();
+        until("a failover", || led_by(cluster, 1) + led_by(cluster, 2) == GROUPS).await;
+        let took = crashed.elapsed();
+        assert_read_replica_keeps_up(cluster).await;
+        took
+    })
+}
+
+/// Writes keys, and asserts that the fourth node soon has what the second has applied.
+async fn assert_read_replica_keeps_up(cluster: &SimCluster) {
+    let applied = |at: usize| {
+        let Some(host) = cluster.node(at).and_then(|node| node.host()) else { return Vec::new() };
+        let groups = host.groups().into_iter().filter(|group| group.shard().0 != 0);
+        let mut all: Vec<_> = groups.map(|it| (it.shard().0, it.status().applied)).collect();
+        all.sort_by_key(|(shard, _)| *shard);
+        all
+    };
+    let is_level = || applied(3).len() == GROUPS - 1 && applied(3) == applied(1);
+    until("the read replicas are filled", is_level).await;
+    let client = new_client(cluster, "writer").await;
+    for n in 0..40 {
+        client.put(format!("k{n}"), "v").await.expect("a write");
+    }
+    let written = Instant::now();
+    until("the read replicas catch up", is_level).await;
+    assert!(written.elapsed() < 2 * SECOND, "after {:?}", written.elapsed());
+    client.close().await;
+}
+
+#[test]
+fn a_distant_read_replica_slows_no_failover_with_a_voter_round_trip() {
+    let [near, far] = [Some("0ms"), None].map(failover_with_a_distant_read_replica);
+    assert!(near < 2 * SECOND && far > 2 * SECOND, "{near:?} with it, {far:?} without");
 }

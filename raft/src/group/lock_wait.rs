@@ -87,7 +87,7 @@ impl Group {
         }
         let gave_up = || if self.leads() { GroupError::Locked } else { GroupError::TooStale };
         let _waiter = self.lock_waiters.try_acquire().map_err(|_| gave_up())?;
-        let lease = self.timing.lease().max(Timing::default().lease());
+        let lease = self.timing.distant_lease().max(Timing::default().lease());
         let wait = if self.leads() { lease * WAIT_LEASES } else { lease };
         self.reads.announce_reads();
         let epoch = self.descriptor().map(|descriptor| descriptor.epoch);

@@ -173,6 +173,17 @@ mod tests {
     }
 
     #[test]
+    fn distant_read_replicas_lengthen_requests_but_no_election() {
+        let ms = Duration::from_millis;
+        let near = Timing { round_trip: ms(200), ..Timing::default() };
+        let far = Timing { voter_round_trip: ms(200), election_max: ms(1_700), ..near };
+        assert_eq!(config(&near, true).election_timeout_max, 500);
+        assert_eq!([near, far].map(|it| it.stretch_for_voters(ms(50), 2)), [ms(50), ms(450)]);
+        assert_eq!([near, far].map(|it| it.stretch(ms(50), 2)), [ms(450); 2]);
+        assert_eq!([near, far].map(|it| it.distant_lease()), [far.lease(); 2]);
+    }
+
+    #[test]
     fn omitted_heartbeats_risk_no_election_and_no_lease() {
         assert_eq!(omission_ms(&Timing::default()), 80);
         for heartbeat in [10, 11, 50, 100, 333, 10_000] {

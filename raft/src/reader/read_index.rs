@@ -221,7 +221,7 @@ impl ReadIndex {
         if Mutant::FollowersDoNotAsk.enabled() {
             return Ok(0);
         }
-        let until = Instant::now() + self.0.context.timing().lease() * REQUEST_LEASES;
+        let until = Instant::now() + self.0.context.timing().distant_lease() * REQUEST_LEASES;
         loop {
             let leader = self.0.raft_status.other_leader();
             let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
@@ -284,7 +284,7 @@ impl ReadIndex {
         let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
         let permit = self.0.remote_fixes.try_acquire();
         let permit = permit.map_err(|_| GroupError::Overloaded { retry_after: RETRY_AFTER })?;
-        let timeout = self.0.context.timing().lease() * FIX_LEASES;
+        let timeout = self.0.context.timing().distant_lease() * FIX_LEASES;
         let response = tokio::select! {
             biased;
             response = self.call(leader, PeerRequest::Fix { version }, timeout) => response?,

@@ -146,7 +146,7 @@ pub struct Cluster {
     pub bootstrap_expect: u32,
 }
 
-/// Raft timing. The timeouts are the settings plus their allowance for the round trip.
+/// Raft timing. The timeouts are the settings plus their allowance for `voter_round_trip`.
 #[derive(Clone, Debug)]
 pub struct Raft {
     /// Interval between a leader's heartbeats.
@@ -157,6 +157,8 @@ pub struct Raft {
     pub election_timeout_max: Duration,
     /// The longest round trip between two nodes.
     pub round_trip: Duration,
+    /// The longest round trip to a node with which this one votes; at most `round_trip`.
+    pub voter_round_trip: Duration,
 }
 
 /// Memory and disk. Sizes are in bytes.
@@ -363,9 +365,10 @@ impl Config {
         Pace::new(millicores, chosen)
     }
 
-    /// Returns the name and value of each setting that must be the same on all nodes.
+    /// Returns the name and value of each setting that must be the same on all nodes, unless it is
+    /// unset.
     pub fn shared(&self) -> impl Iterator<Item = (&'static str, String)> {
-        key::SHARED.iter().map(|name| {
+        key::SHARED.iter().filter(|name| self.settings[*name].value != Value::Unset).map(|name| {
             let mut value = self.settings[name].value.clone();
             if let Value::Texts(texts) = &mut value {
                 texts.sort();
@@ -433,13 +436,18 @@ impl TypedValues<'_> {
     /// The allowances have the ratios of the defaults, so valid settings stay valid.
     fn raft(&self) -> Raft {
         let round_trip = self.duration("raft.round_trip");
+        let voters = match self.0["raft.voter_round_trip"].value {
+            Value::Unset => round_trip,
+            _ => self.duration("raft.voter_round_trip"),
+        };
         // openraft counts in whole milliseconds.
-        let per_heartbeat = Duration::from_millis(round_trip.as_millis() as u64 * 6 / 5);
+        let per_heartbeat = Duration::from_millis(voters.as_millis() as u64 * 6 / 5);
         Raft {
             heartbeat_interval: self.duration("raft.heartbeat_interval") + per_heartbeat,
-            election_timeout_min: self.duration("raft.election_timeout_min") + round_trip * 3,
-            election_timeout_max: self.duration("raft.election_timeout_max") + round_trip * 6,
+            election_timeout_min: self.duration("raft.election_timeout_min") + voters * 3,
+            election_timeout_max: self.duration("raft.election_timeout_max") + voters * 6,
             round_trip,
+            voter_round_trip: voters,
         }
     }
 

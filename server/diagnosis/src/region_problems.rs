@@ -23,7 +23,8 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         |it: &&Region| it.nodes.iter().any(|node| !view.shards_on(*node).is_empty());
     let used: Vec<&Region> = regions.list.iter().filter(holds_replicas).collect();
     let is_used = |name: &str| used.iter().any(|region| region.name == name);
-    if let Some((evidence, advice)) = regions.too_distant(is_used) {
+    let distant = regions.voters_too_distant().or_else(|| regions.too_distant(is_used));
+    if let Some((evidence, advice)) = distant {
         findings.add(Draft::new(Problem::RoundTripTooLong, CLUSTER, evidence).advice(advice));
     }
     let down: Vec<&Region> = used.iter().copied().filter(|region| region.nodes_up == 0).collect();

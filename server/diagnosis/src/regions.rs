@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_proto::{layout, v1};
+use coracle_proto::{layout, units, v1};
 
 use super::health::Health;
 use super::reach;
@@ -46,6 +46,17 @@ pub struct Region {
     pub links: BTreeMap<String, Link>,
 }
 
+/// A round trip that is longer than the `raft.voter_round_trip` of the node that measures it.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct LongTrip {
+    measured: Duration,
+    allowed: Duration,
+    from: u64,
+    to: u64,
+    /// Whether both nodes are voters of one shard.
+    joins_voters: bool,
+}
+
 /// The regions of a cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Regions {
@@ -57,10 +68,13 @@ pub struct Regions {
     pub shards_in_layout: usize,
     /// The round trip that the timeouts allow for.
     pub round_trip_allowed: Duration,
-    /// Whether there are several regions, and a node may restart without stopping a shard.
+    /// Whether a node may restart without stopping a shard. It is only worked out where a round
+    /// trip can be too long.
     may_restart: bool,
     /// The pairs of running nodes without contact.
     cut_links: BTreeSet<(u64, u64)>,
+    /// The round trips that are too long for voters.
+    long_trips: Vec<LongTrip>,
 }
 
 impl Regions {
@@ -78,9 +92,12 @@ impl Regions {
         names.sort_unstable_by_key(|name| (layout::rank(wanted, name), *name));
         names.dedup();
         let shards = || map.shards.iter().filter(|shard| shard.id != 0);
+        let long_trips = long_trips(view);
         Regions {
             cut_links: reach::cut_links(view),
-            may_restart: names.len() > 1 && Health::of_view(view).nodes_to_lose > 0,
+            may_restart: (names.len() > 1 || !long_trips.is_empty())
+                && Health::of_view(view).nodes_to_lose > 0,
+            long_trips,
             list: names.into_iter().map(|name| region(view, wanted, name)).collect(),
             shards: shards().count(),
             shards_in_layout: shards().filter(|shard| layout::is_met(map, shard)).count(),
@@ -90,10 +107,7 @@ impl Regions {
 
     /// Describes a broken link between two nodes of the regions for which `counts` holds.
     pub fn broken_link(&self, counts: impl Fn(&str) -> bool) -> Option<String> {
-        let region = |node: u64| {
-            let found = self.list.iter().find(|it| it.nodes.contains(&node));
-            found.map(|it| it.name.as_str()).filter(|name| counts(name))
-        };
+        let region = |node: u64| self.name_of(node).filter(|name| counts(name));
         self.cut_links.iter().find_map(|(one, other)| {
             let (here, there) = (region(*one)?, region(*other)?);
             Some(format!(
@@ -115,24 +129,84 @@ impl Regions {
             return None;
         }
         let (measured, allowed) = (longest.as_millis(), self.round_trip_allowed.as_millis());
-        // A tenth more, so that a slightly longer route needs no restart.
-        let needed = (measured + measured / 10).next_multiple_of(10).min(ROUND_TRIP_MAX_MS);
         let evidence = format!(
             "the round trip between {from} and {to} takes {measured} ms, and the timeouts allow \
              for {allowed} ms"
         );
-        let remedy = if allowed >= needed || measured > needed + ROUND_TRIP_SLACK.as_millis() {
+        Some((evidence, self.remedy(measured, allowed, |ms| format!("--round-trip {ms}ms"))))
+    }
+
+    /// Returns the evidence and the remedy if a node is further from one with which it votes than
+    /// its `raft.voter_round_trip` allows for.
+    pub fn voters_too_distant(&self) -> Option<(String, String)> {
+        self.longest_trip(|trip| trip.joins_voters)
+    }
+
+    /// Does the same for a layout with voters in the regions for which `votes` holds.
+    pub fn too_distant_to_vote(&self, votes: impl Fn(&str) -> bool) -> Option<(String, String)> {
+        let may_vote = |node: u64| self.name_of(node).is_some_and(&votes);
+        self.longest_trip(|trip| may_vote(trip.from) && may_vote(trip.to))
+    }
+
+    fn longest_trip(&self, counts: impl Fn(&LongTrip) -> bool) -> Option<(String, String)> {
+        let trip = self.long_trips.iter().filter(|trip| counts(trip)).max()?;
+        let (measured, allowed) = (trip.measured.as_millis(), trip.allowed.as_millis());
+        let LongTrip { from, to, .. } = trip;
+        let evidence = format!(
+            "the round trip from n{from} to n{to} takes {measured} ms, and the elections of \
+             n{from} allow for {allowed} ms between voters"
+        );
+        // A node refuses a voter round trip above its round trip.
+        let flags = |ms: u128| match ms > self.round_trip_allowed.as_millis() {
+            true => format!("--round-trip {ms}ms --voter-round-trip {ms}ms"),
+            false => format!("--voter-round-trip {ms}ms"),
+        };
+        Some((evidence, self.remedy(measured, allowed, flags)))
+    }
+
+    /// Returns the remedy for a round trip, in milliseconds. `flags` writes those that set one.
+    fn remedy(&self, measured: u128, allowed: u128, flags: impl Fn(u128) -> String) -> String {
+        // A tenth more, so that a slightly longer route needs no restart.
+        let needed = (measured + measured / 10).next_multiple_of(10).min(ROUND_TRIP_MAX_MS);
+        let flags = flags(needed);
+        if allowed >= needed || measured > needed + ROUND_TRIP_SLACK.as_millis() {
             format!("choose closer regions: no setting allows for more than {needed} ms")
         } else if self.may_restart {
-            format!("restart the nodes one by one with --round-trip {needed}ms")
+            format!("restart the nodes one by one with {flags}")
         } else {
             format!(
                 "a restart could stop shards now; once coracle status says that the cluster can \
-                 lose a node, give one node after the other --round-trip {needed}ms"
+                 lose a node, give one node after the other {flags}"
             )
-        };
-        Some((evidence, remedy))
+        }
     }
+
+    fn name_of(&self, node: u64) -> Option<&str> {
+        self.list.iter().find(|it| it.nodes.contains(&node)).map(|it| it.name.as_str())
+    }
+}
+
+/// Lists the round trips that exceed a node's `raft.voter_round_trip`. A node reports that setting
+/// only if it has one, and [`Regions::too_distant`] covers the others.
+fn long_trips(view: &View<'_>) -> Vec<LongTrip> {
+    let mut trips = Vec::new();
+    for (from, status) in view.reports() {
+        let mut settings = status.vitals.iter().flat_map(|vitals| &vitals.shared_settings);
+        let setting = settings.find(|it| it.name == "raft.voter_round_trip");
+        let Some(Ok(allowed)) = setting.map(|it| units::parse_duration(&it.value)) else {
+            continue;
+        };
+        let own = view.shards.values().filter(|shard| shard.voters.contains(&from));
+        let voters: BTreeSet<u64> = own.flat_map(|shard| shard.voters.iter().copied()).collect();
+        for peer in &status.peers {
+            let (to, measured) = (peer.node, Duration::from_micros(peer.round_trip_us));
+            if measured > allowed + ROUND_TRIP_SLACK {
+                let joins_voters = voters.contains(&to);
+                trips.push(LongTrip { measured, allowed, from, to, joins_voters });
+            }
+        }
+    }
+    trips
 }
 
 /// Returns a member's region; empty if it names none or has left.

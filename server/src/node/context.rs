@@ -303,5 +303,6 @@ pub(super) fn timing(parts: &NodeParts) -> Timing {
         election_min: raft.election_timeout_min,
         election_max: raft.election_timeout_max,
         round_trip: raft.round_trip,
+        voter_round_trip: raft.voter_round_trip,
     }
 }

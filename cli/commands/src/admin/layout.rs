@@ -91,12 +91,12 @@ pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), 
     let cluster = ClusterState::fetch(&client).await?;
     // The controller knows neither the links between other nodes nor their problems.
     let regions = Regions::of(&cluster.snapshot);
-    let broken = regions
-        .broken_link(|name| plan.regions.iter().any(|it| it.region == name && it.voters > 0));
+    let votes = |name: &str| plan.regions.iter().any(|it| it.region == name && it.voters > 0);
+    let broken = regions.broken_link(votes);
     let survives_region = Health::of(&cluster).region_to_lose && broken.is_none();
     let is_named = |name: &str| plan.regions.iter().any(|it| it.region == name);
     // This is no refusal, because the layout may replace a lost region.
-    let distant = regions.too_distant(is_named);
+    let distant = regions.too_distant_to_vote(votes).or_else(|| regions.too_distant(is_named));
     let distant = distant.map(|(evidence, remedy)| format!("{evidence}; {remedy}"));
     let complete = |change: &mut RingChange| {
         change.survives_region_meanwhile &= survives_region;
@@ -193,7 +193,10 @@ pub(super) async fn check_new_cluster(client: &Client, wanted: &Layout) -> Resul
             .next("upgrade the nodes, then: coracle ring set --regions A,B,C"));
     }
     let is_named = |name: &str| regions.iter().any(|it| it.region == name);
-    let Some((evidence, remedy)) = Regions::of(&cluster.snapshot).too_distant(is_named) else {
+    let votes = |name: &str| regions.iter().any(|it| it.region == name && it.voters > 0);
+    let measured = Regions::of(&cluster.snapshot);
+    let distant = measured.too_distant_to_vote(votes).or_else(|| measured.too_distant(is_named));
+    let Some((evidence, remedy)) = distant else {
         return Ok(());
     };
     Err(Failure::failed(printable(&format!("the cluster is initialized, but {evidence}")))

@@ -52,6 +52,9 @@ pub struct Settings {
     /// Longest round trip between two nodes, such as 100ms, if they are far apart
     #[arg(long, value_name = "DURATION")]
     pub round_trip: Option<String>,
+    /// Longest round trip between voters, if only read replicas are as far as --round-trip
+    #[arg(long, value_name = "DURATION")]
+    pub voter_round_trip: Option<String>,
     /// Log format: auto, text or json
     #[arg(long, value_name = "HOW")]
     pub log_format: Option<String>,

@@ -38,6 +38,7 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
     problems.extend(lease(layers));
     problems.extend(election(layers));
     problems.extend(election_spread(layers));
+    problems.extend(voter_round_trip(layers));
     problems.extend(ports(layers));
     for name in LISTENERS {
         problems.extend(insecure(layers, name));
@@ -168,6 +169,23 @@ fn election_spread(layers: &Layers) -> Option<Problem> {
             &[min_setting, max_setting],
             "candidates wait a random time between the two, so that one of them is first",
             format!("raise raft.election_timeout_max to \"{}\"", show_duration(min * 2)),
+        )
+    })
+}
+
+fn voter_round_trip(layers: &Layers) -> Option<Problem> {
+    let (voters_setting, voters) = duration(layers, "raft.voter_round_trip")?;
+    let (all_setting, all) = duration(layers, "raft.round_trip")?;
+    (voters > all).then(|| {
+        let (voters, all) = (show_duration(voters), show_duration(all));
+        problem(
+            Code::RaftTiming,
+            format!("raft.voter_round_trip ({voters}) is more than raft.round_trip ({all})"),
+            &[voters_setting, all_setting],
+            "raft.round_trip is the longest round trip between any two nodes, voters included",
+            format!(
+                "raise raft.round_trip to \"{voters}\", or lower raft.voter_round_trip to \"{all}\""
+            ),
         )
     })
 }

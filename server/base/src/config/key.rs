@@ -111,6 +111,7 @@ pub(super) const SHARED: &[&str] = &[
     "raft.election_timeout_min",
     "raft.election_timeout_max",
     "raft.round_trip",
+    "raft.voter_round_trip",
     "backup.allow",
 ];
 
@@ -299,6 +300,15 @@ pub(super) const KEYS: &[Key] = &[
              adds 1.2 times itself to the heartbeat interval, three and six times itself to the \
              election timeouts, and lengthens every other wait for a node, and the default \
              timeouts of clients. Failover takes longer accordingly.",
+    },
+    Key {
+        name: "raft.voter_round_trip",
+        kind: Kind::Duration(ms(0), ms(400)),
+        default_value: DefaultValue::Unset("the value of raft.round_trip"),
+        doc: "The longest round trip to a node with which this one votes, at most \
+             raft.round_trip. Set it if only read replicas are far away. It replaces \
+             raft.round_trip in the heartbeat interval and the election timeouts, so that \
+             distant read replicas do not slow a failover.",
     },
     Key {
         name: "storage.memory_budget",

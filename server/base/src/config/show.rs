@@ -42,6 +42,7 @@ fn example(key: &Key) -> String {
         (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
         (_, Value::Unset) if key.name == "node.region" => "\"fra\"".to_owned(),
         (_, Value::Unset) if key.name == "node.slot" => "0".to_owned(),
+        (_, Value::Unset) if key.name == "raft.voter_round_trip" => "\"0ms\"".to_owned(),
         (_, Value::Unset) if key.name.ends_with("_threads") => "8".to_owned(),
         (_, Value::Unset) if key.name.ends_with("_rate") => "\"512MiB\"".to_owned(),
         (_, Value::Unset) if key.name == "tls.credentials" => "\"node.pem\"".to_owned(),

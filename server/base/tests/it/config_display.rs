@@ -44,6 +44,7 @@ fn every_key_of_the_sample_can_be_switched_on() {
          \n[listen]\nadvertise_client = \"n1.example.org:7400\"\nadvertise_peer = \"n1.example.org:7500\"\n\
          \n[tls]\ncredentials = \"node.pem\"\nclient_ca = \"client-ca.crt\"\n\
          issuer_token = \"issuer.token\"\n\
+         \n[raft]\nvoter_round_trip = \"0ms\"\n\
          \n[storage]\nmemory_budget = \"6553MiB\"\ncompaction_threads = 8\n\
          compaction_rate = \"512MiB\"\nsnapshot_rate = \"512MiB\"\ncompare_rate = \"512MiB\"\n\
          \n[limits]\nrequest_bytes_in_flight = \"1638MiB\"\n"

@@ -139,7 +139,7 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         \x203 | heartbeat = \"150ms\"\n\
         \x20  | ^^^^^^^^^\n\
         \x20 allowed: in raft: heartbeat_interval, election_timeout_min, election_timeout_max, \
-         round_trip\n\
+         round_trip, voter_round_trip\n\
         \x20 fix:     did you mean raft.heartbeat_interval?\n"
     );
     assert_eq!(
@@ -443,6 +443,37 @@ fn the_round_trip_lengthens_the_raft_timeouts() {
     let timeouts = [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max];
     assert_eq!(timeouts.map(|timeout| timeout.as_millis()), [400, 1_000, 2_000]);
     assert_eq!(problems(&set(&[("raft.round_trip", "401ms")]))[0].code, Code::Range);
+}
+
+#[test]
+fn the_voter_round_trip_replaces_the_round_trip_in_the_raft_timeouts() {
+    let far = ("raft.round_trip", "250ms");
+    let reported = |config: &Config| {
+        config.shared().find(|(name, _)| *name == "raft.voter_round_trip").map(|(_, value)| value)
+    };
+    let unset = Config::load(&set(&[far])).expect("valid");
+    assert_eq!((unset.raft.voter_round_trip.as_millis(), reported(&unset)), (250, None));
+    for (value, expected) in
+        [("0ms", [100, 250, 500]), ("10ms", [112, 280, 560]), ("250ms", [400, 1_000, 2_000])]
+    {
+        let config = Config::load(&set(&[far, ("raft.voter_round_trip", value)])).expect("valid");
+        let raft = &config.raft;
+        let timeouts =
+            [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max];
+        assert_eq!(timeouts.map(|timeout| timeout.as_millis()), expected);
+        assert_eq!(raft.round_trip.as_millis(), 250);
+        assert_eq!(reported(&config).as_deref(), Some(value));
+    }
+}
+
+#[test]
+fn a_voter_round_trip_above_the_round_trip_is_refused() {
+    let voters = ("raft.voter_round_trip", "101ms");
+    assert_eq!(codes(&set(&[voters])), [Code::RaftTiming]);
+    assert_eq!(
+        problems(&set(&[("raft.round_trip", "100ms"), voters]))[0].fix,
+        "raise raft.round_trip to \"101ms\", or lower raft.voter_round_trip to \"100ms\""
+    );
 }
 
 #[test]

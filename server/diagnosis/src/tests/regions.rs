@@ -123,3 +123,49 @@ fn a_long_round_trip_names_the_value_to_set() {
     map(&mut snapshot).round_trip_ms = 110;
     assert_eq!(found(&snapshot), NOTHING);
 }
+
+/// Lets a node measure `ms` to a peer.
+fn measure(snapshot: &mut Snapshot, from: u64, to: u64, ms: u64) {
+    let peer = status(snapshot, from).peers.iter_mut().find(|peer| peer.node == to);
+    peer.expect("a peer").round_trip_us = ms * 1_000;
+}
+
+fn set_voter_round_trip(snapshot: &mut Snapshot, node: u64, value: &str) {
+    let (name, value) = ("raft.voter_round_trip".to_owned(), value.to_owned());
+    let vitals = status(snapshot, node).vitals.get_or_insert_default();
+    vitals.shared_settings = vec![v1::SharedSetting { name, value }];
+}
+
+#[test]
+fn distant_voters_name_the_voter_round_trip_of_the_node_that_has_one() {
+    let mut snapshot = spread(["a", "b", "c"]);
+    map(&mut snapshot).round_trip_ms = 150;
+    measure(&mut snapshot, 1, 2, 40);
+    set_voter_round_trip(&mut snapshot, 3, "0ms");
+    assert_eq!(found(&snapshot), NOTHING, "n1 reports no such setting");
+    set_voter_round_trip(&mut snapshot, 1, "0ms");
+    assert_eq!(found(&snapshot), ["round_trip_too_long"]);
+    assert!(first(&snapshot).advice.ends_with("one by one with --voter-round-trip 50ms"));
+    (1..=3).for_each(|node| set_voter_round_trip(&mut snapshot, node, "30ms"));
+    assert_eq!(found(&snapshot), NOTHING);
+    measure(&mut snapshot, 1, 2, 200);
+    assert!(first(&snapshot).advice.ends_with("--round-trip 220ms --voter-round-trip 220ms"));
+}
+
+#[test]
+fn a_distant_read_replica_needs_only_the_round_trip() {
+    let mut snapshot = with_spare("d");
+    map(&mut snapshot).round_trip_ms = 150;
+    for shard in &mut map(&mut snapshot).shards {
+        let role = v1::ReplicaRole::Learner.into();
+        shard.replicas.push(v1::Replica { node: 4, role, ..Default::default() });
+    }
+    (1..=4).for_each(|node| set_voter_round_trip(&mut snapshot, node, "0ms"));
+    measure(&mut snapshot, 1, 4, 140);
+    measure(&mut snapshot, 4, 1, 140);
+    assert!(!has(&snapshot, "round_trip_too_long"));
+    let regions = crate::Regions::of(&snapshot);
+    assert_eq!(regions.too_distant_to_vote(|region| region != "d"), None);
+    let (_, remedy) = regions.too_distant_to_vote(|_| true).expect("d is too far to vote");
+    assert!(remedy.ends_with("--voter-round-trip 160ms"), "{remedy}");
+}
