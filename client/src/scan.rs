@@ -151,6 +151,13 @@ impl Scan {
         self
     }
 
+    /// Reads only one shard, for the follower of a standby. Fails once the shard's epoch differs.
+    #[doc(hidden)]
+    pub fn only_shard(mut self, shard: u64, shard_epoch: u64) -> Scan {
+        self.request.only_shard = Some(v1::Route { shard, shard_epoch });
+        self
+    }
+
     /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
         // Its reader sees no token with which to come back.

@@ -2,10 +2,10 @@
 //! of clusters. `standby.proto` gives the order of its calls.
 //!
 //! A `follower` imports the `base`s and `deltas` of its `origin`, as far as the `markers` allow,
-//! and holds one `checked_delta` at a time. `sweep` deletes what a base lacks, and `stored` keeps
-//! in the standby what a promotion needs without the bucket. `follow` runs a follower as a service.
-//! `promote` runs its `checks`, the last follower, and its `own_backup`. `decide` has their
-//! decisions.
+//! and holds one `checked_delta` at a time. `sweep` deletes what a base's `windows` lack, and
+//! `stored` keeps in the standby what a promotion needs without the bucket. `follow` runs a
+//! follower as a service. `promote` runs its `checks`, the last follower, and its `own_backup`.
+//! `decide` has their decisions.
 //!
 //! - An import reads nothing, so repeating it is harmless.
 //! - The position names a delta or base before its first write, so a torn state never opens.
@@ -17,6 +17,7 @@ mod origin;
 mod markers;
 mod follower;
 mod stored;
+mod windows;
 mod sweep;
 mod erase;
 mod base;

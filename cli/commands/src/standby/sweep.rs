@@ -1,40 +1,34 @@
 //! Deletes the standby's keys that a base lacks or an erasure covers, which a scan finds.
 
 use std::collections::BTreeSet;
-use std::io;
 
 use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::erasures::Erased;
-use coracle_backup::last_changes::Collector;
-use coracle_client::KeyValue;
+use coracle_client::scan::Scan;
+use coracle_client::{Error, KeyValue, Keyspace};
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
 
 use crate::failure::{Exit, Failure};
 
 use super::follower::StandbyFollower;
-use super::stop::{Stop, fetch};
+use super::stop::{Stop, call};
+use super::windows::{GROUP_BYTES_MAX, Span, Tally, WINDOW_BYTES_MAX, Window, Windows, groups};
 
 /// Why a standby is outdated whose keys are newer than those of a base. A promotion compares
 /// `StandbyRecord.outdated` with it, whatever release wrote that, so it is data and must not change.
 pub(super) const LOST_UNMARKED: &str =
     "the standby has writes that the primary has lost since, as in a recovery";
 
-/// The number of some keys, and the sum of their versions. It leaves out keys that expire, because
-/// a scan may no longer show them.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-struct Tally {
-    keys: u64,
-    versions: u64,
-}
-
-impl Tally {
-    fn add(&mut self, version: u64, expires: bool) {
-        if !expires {
-            (self.keys, self.versions) = (self.keys + 1, self.versions.wrapping_add(version));
-        }
-    }
+/// How the keys of a keyspace are deleted: at `version`, as a part of a base or as changes.
+#[derive(Clone, Copy)]
+struct Deletion {
+    id: u32,
+    version: u64,
+    is_base: bool,
 }
 
 impl StandbyFollower<'_> {
@@ -42,32 +36,82 @@ impl StandbyFollower<'_> {
     /// differ if the primary has lost writes that the standby has. Only this shows a recovery by
     /// nodes of 0.3.0, which put no marker.
     pub(super) async fn sweep(&self, base: &Base, keyspaces: &BTreeSet<u32>) -> Result<(), Stop> {
-        let mut index = Collector::new(base.key_id().is_some()).map_err(no_room)?;
-        let mut expected = Tally::default();
-        for arc in &base.manifest().arcs {
-            for file in fetch(|| base.files(arc)).await? {
-                for record in fetch(|| base.read(&file)).await? {
-                    let record = record?;
-                    if keyspaces.contains(&record.keyspace) {
-                        // As a deletion, so that no value is stored.
-                        index.push(&record, true).map_err(no_room)?;
-                        expected.add(record.version, record.expires_at_ms != 0);
-                    }
+        let (manifest, mut map) = (base.manifest(), self.map().await?);
+        let (mut expected, mut found) = (Tally::default(), Tally::default());
+        for (span, arcs) in groups(&manifest.arcs, GROUP_BYTES_MAX) {
+            let mut windows = Windows::open(base, arcs, WINDOW_BYTES_MAX).await?;
+            for &id in keyspaces {
+                let deletion = Deletion { id, version: manifest.version, is_base: true };
+                let mut next = Some(Bytes::new());
+                while let Some(start) = next {
+                    let window = windows.next(id, start, &mut expected).await?;
+                    self.sweep_window(deletion, &span, &window, &mut map, &mut found).await?;
+                    next = window.end;
                 }
             }
         }
-        let (index, mut found) = (index.finish().map_err(no_room)?, Tally::default());
-        for id in keyspaces {
-            let keeps = |entry: &KeyValue| -> Result<bool, Stop> {
-                let is_listed = index.find(*id, &entry.key).map_err(no_room)?.is_some();
+        if found == expected { Ok(()) } else { Err(lost_unmarked()) }
+    }
+
+    /// Deletes the keys that a window lacks, and adds the others to `found`. It scans only the
+    /// shards that overlap `span`, and replaces `map` when one of them has changed.
+    async fn sweep_window(
+        &self,
+        deletion: Deletion,
+        span: &Span,
+        window: &Window,
+        map: &mut ShardMap,
+        found: &mut Tally,
+    ) -> Result<(), Stop> {
+        let Some(handle) = self.handle(deletion.id) else { return Ok(()) };
+        // Each span that remains, with the last key that was seen in it.
+        let mut remaining = vec![(span.clone(), None::<Bytes>)];
+        while let Some((span, mut last)) = remaining.pop() {
+            let Some(keyspace) = map.keyspace_by_id(KeyspaceId(deletion.id)) else {
+                let what = format!("the standby's map lacks keyspace {} so far", deletion.id);
+                return Err(Stop::Outage(Failure::failed(what)));
+            };
+            let shard = map.locate(Position(*span.start()));
+            let arc = shard.arc.expect("a located shard has an arc");
+            let own = *span.start()..=arc.last().0.min(*span.end());
+            if own.end() < span.end() {
+                remaining.push((own.end() + 1..=*span.end(), last.clone()));
+            }
+            let is_own = |key: &[u8]| own.contains(&map.position_of(keyspace, key).0);
+            let (before, start) = (last.clone(), last.as_ref().unwrap_or(&window.start).clone());
+            let end = window.end.clone();
+            // Only its own shard accepts a range within one entity.
+            let entity = keyspace.rule.entity_of_range(&start, end.as_deref().unwrap_or_default());
+            if entity.is_some() && !is_own(&start) {
+                continue;
+            }
+            let scan = match end {
+                Some(end) => handle.scan(start..end),
+                None => handle.scan(start..),
+            };
+            // With the epoch, a split fails the scan instead of hiding keys from it.
+            let route = (shard.id, shard.epoch);
+            let scan = scan.only_shard(route.0.0, route.1.0);
+            let keeps = |entry: &KeyValue| {
+                if !is_own(&entry.key) {
+                    return true;
+                }
+                let is_listed = window.keys.binary_search(&entry.key).is_ok();
                 if is_listed {
                     found.add(entry.version.0, entry.expires_at_ms.is_some());
                 }
-                Ok(is_listed)
+                is_listed
             };
-            self.delete_others(*id, base.manifest().version, true, keeps).await?;
+            if let Some(error) = self.delete_scanned(deletion, scan, &mut last, keeps).await? {
+                *map = self.map().await?;
+                let shard = map.locate(Position(*own.start()));
+                if last == before && (shard.id, shard.epoch) == route {
+                    return Err(Stop::call("scan the standby", &error));
+                }
+                remaining.push((own, last));
+            }
         }
-        if found == expected { Ok(()) } else { Err(lost_unmarked()) }
+        Ok(())
     }
 
     /// Deletes all keys of a keyspace whose changes the deltas no longer hold.
@@ -75,46 +119,56 @@ impl StandbyFollower<'_> {
         if self.standby.keyspaces.iter().any(|it| it.id == id) {
             self.announce_base(id, self.position.applied).await?;
         }
-        self.delete_others(id, self.position.applied, true, |_| Ok(false)).await
+        let deletion = Deletion { id, version: self.position.applied, is_base: true };
+        self.delete_others(deletion, |_| false).await
     }
 
     /// Deletes erased keys by a change after the imported ones, so that subscriptions learn of it.
     pub(super) async fn erase(&self, id: u32, erased: &Erased) -> Result<(), Stop> {
-        let keeps = |entry: &KeyValue| Ok(!erased.covers(&entry.key, entry.version.0));
-        self.delete_others(id, self.position.applied + 1, false, keeps).await
+        let deletion = Deletion { id, version: self.position.applied + 1, is_base: false };
+        self.delete_others(deletion, |entry| !erased.covers(&entry.key, entry.version.0)).await
     }
 
-    /// Deletes at `version` the keys that `keeps` refuses, as a part of a base or as changes.
+    /// Deletes all keys of a keyspace that `keeps` refuses.
     async fn delete_others(
         &self,
-        id: u32,
-        version: u64,
-        is_base: bool,
-        mut keeps: impl FnMut(&KeyValue) -> Result<bool, Stop>,
+        deletion: Deletion,
+        keeps: impl Fn(&KeyValue) -> bool,
     ) -> Result<(), Stop> {
-        let Some(keyspace) = self.standby.keyspaces.iter().find(|it| it.id == id) else {
-            return Ok(());
-        };
-        let handle = self.client.keyspace(format!("{}@{}", keyspace.name, self.fence));
-        let scan_from = |key: Bytes| handle.scan(key..).keys_only().pages();
-        let (mut pages, mut last, mut has_advanced) =
-            (scan_from(Bytes::new()), Bytes::new(), false);
+        let Some(handle) = self.handle(deletion.id) else { return Ok(()) };
+        let mut last = None::<Bytes>;
+        loop {
+            let before = last.clone();
+            let scan = handle.scan(before.clone().unwrap_or_default()..);
+            let Some(error) = self.delete_scanned(deletion, scan, &mut last, &keeps).await? else {
+                return Ok(());
+            };
+            if last == before {
+                return Err(Stop::call("scan the standby", &error));
+            }
+        }
+    }
+
+    /// Deletes the scanned keys after `last` that `keeps` refuses, and advances `last`. Returns the
+    /// scan's error, if any. Only this follower writes, so another may go on at a newer version.
+    async fn delete_scanned(
+        &self,
+        Deletion { id, version, is_base }: Deletion,
+        scan: Scan,
+        last: &mut Option<Bytes>,
+        mut keeps: impl FnMut(&KeyValue) -> bool,
+    ) -> Result<Option<Error>, Stop> {
+        let mut pages = scan.keys_only().pages();
         loop {
             let mut entries = match pages.try_next().await {
                 Ok(Some(page)) => page.entries,
-                Ok(None) => return Ok(()),
-                // Only this follower writes, so a scan may go on at a newer version.
-                Err(_) if has_advanced => {
-                    (pages, has_advanced) = (scan_from(last.clone()), false);
-                    continue;
-                }
-                Err(error) => return Err(Stop::call("scan the standby", &error)),
+                end => return Ok(end.err()),
             };
-            entries.retain(|it| it.key > last);
+            entries.retain(|it| last.as_ref().is_none_or(|last| it.key > *last));
             let mut deletions = Vec::new();
             for entry in entries {
-                (last, has_advanced) = (entry.key.clone(), true);
-                if !keeps(&entry)? {
+                *last = Some(entry.key.clone());
+                if !keeps(&entry) {
                     let (key, deleted) = (entry.key, true);
                     deletions.push(v1::ImportRecord {
                         key,
@@ -130,15 +184,23 @@ impl StandbyFollower<'_> {
             }
         }
     }
+
+    /// Returns a handle that reads under the fence, if the standby has the keyspace.
+    fn handle(&self, id: u32) -> Option<Keyspace> {
+        let keyspace = self.standby.keyspaces.iter().find(|it| it.id == id)?;
+        Some(self.client.keyspace(format!("{}@{}", keyspace.name, self.fence)))
+    }
+
+    async fn map(&self) -> Result<ShardMap, Stop> {
+        let admin = self.client.admin();
+        let diagnosis = admin.diagnosis();
+        let (_, wire) = call("read the standby's map", || diagnosis.map_with_wire()).await?;
+        Ok(ShardMap::for_client(&wire).expect("the client has parsed this map"))
+    }
 }
 
 /// Creates the stop of a standby that no base can make whole again.
 pub(super) fn lost_unmarked() -> Stop {
     let next = "wipe the standby's nodes, and make it anew: coracle init --standby-of URL";
     Stop::Outdated(Failure::new(Exit::Unhealthy, LOST_UNMARKED).next(next))
-}
-
-fn no_room(error: io::Error) -> Stop {
-    let failure = Failure::io("keep the base's keys in", std::env::temp_dir(), &error);
-    failure.next("set TMPDIR to a directory with room for them").into()
 }

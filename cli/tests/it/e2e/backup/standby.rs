@@ -103,6 +103,11 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     let url = &site.source;
     site.expect("erase users --prefix 7/ --yes", 0).await;
     site.expect("access grant read users --to cert:shop", 0).await;
+    // Enough keys for all arcs and shards, which sort before and after the others.
+    let gone: Vec<_> = (0..8).flat_map(|n| [format!("!{n}/gone"), format!("~{n}/gone")]).collect();
+    for key in &gone {
+        site.expect(&format!("put {key} 1 -k users"), 0).await;
+    }
     site.back_up(" --continuous").await;
     let (id, second_id) = (make_standby(&site, &west).await, make_standby(&site, &north).await);
     let first_users = site.live("users").await;
@@ -110,6 +115,9 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     let deleted = site.json("del 1/name -k users").await;
     let version = deleted["version"].as_str().unwrap().parse().unwrap();
     fs::remove_file(delta_reaching(&site, version).await.1).unwrap();
+    for key in &gone {
+        site.expect(&format!("del {key} -k users"), 0).await;
+    }
     // Only a later delta shows that one is missing.
     let put = site.json("put 2/name changed -k users").await;
     delta_reaching(&site, put["version"].as_str().unwrap().parse().unwrap()).await;
