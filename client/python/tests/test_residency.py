@@ -241,8 +241,9 @@ def test_rival_movers_agree_on_one_region(users: Users) -> None:
 def test_a_large_user_moves_between_real_keyspaces(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "coracle").symlink_to(server.command()[0])
-    env = server.environment() | {"PATH": str(tmp_path)}
+    [program] = server.command()
+    (tmp_path / "coracle").symlink_to(program)
+    env = server.environment() | {"PATH": str(tmp_path), "CORACLE_PROGRAM": program}
     for name in os.environ.keys() - env.keys():
         monkeypatch.delenv(name)
     for name, text in env.items():
