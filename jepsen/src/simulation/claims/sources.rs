@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coracle_proto::shard_map::ReplicaId;
 use coracle_storage_env::fs::faulty::SeededRng;
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -64,7 +65,7 @@ impl Story<'_> {
     pub(super) async fn wait_for_claim(&self, source: Source) -> Result<Option<Claim>, String> {
         for _ in 0..if source == Source::Scale { 50 } else { 5 } {
             sleep(Duration::from_millis(self.below(PAUSE_MS_MAX >> self.below(4)))).await;
-            let before = self.voters();
+            let before = (self.voters(), self.changing_replicas());
             let claim = match source {
                 Source::Status => self.status().await.ok().and_then(|it| self.spared(&it)),
                 Source::Probe => {
@@ -74,11 +75,19 @@ impl Story<'_> {
                 Source::Scale => self.unwanted().await?,
             };
             // An answer may take seconds, and says nothing about later voters.
-            if claim.is_some() && self.voters() == before {
+            if claim.is_some() && (self.voters(), self.changing_replicas()) == before {
                 return Ok(claim);
             }
         }
         Ok(None)
+    }
+
+    /// Returns the replicas that are about to gain or lose a vote. The map announces that before
+    /// the group changes its voters, and shows the new voters only afterwards.
+    fn changing_replicas(&self) -> Vec<ReplicaId> {
+        let Some(map) = self.map() else { return Vec::new() };
+        let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
+        replicas.filter(|it| it.goes || it.becomes_voter).map(|it| it.id).collect()
     }
 
     /// Draws one of the losses that a status allows.
