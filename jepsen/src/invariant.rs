@@ -237,7 +237,7 @@ mod tests {
                 joint: false,
                 failed: None,
             },
-            descriptor: Some(Descriptor { shard: 1, arc: Some((0, 0)), epoch: 4 }),
+            descriptor: Some(Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 4 }),
             clock: 100,
             node_may_stop: false,
             is_under_embargo: false,

@@ -17,6 +17,10 @@ pub const ANY_ROLE: &str = "coracle-any-role";
 /// with a [`MapDelta`](crate::v1::MapDelta).
 pub const HAVE_EPOCH: &str = "coracle-have-epoch";
 
+/// Header with which a caller says that it knows rings. Any other caller gets only the part of the
+/// shard map that belongs to `default`, because it would refuse arcs that overlap.
+pub const RINGS: &str = "coracle-rings";
+
 /// Key of the metadata that has the number of the role, in an error of [`check_primary`].
 pub const ROLE: &str = "cluster_role";
 

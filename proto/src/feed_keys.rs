@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::layout::DEFAULT_RING;
 use crate::v1;
 
-/// The keyspace of all subscriptions. Its entity rule is the delimiter `/`.
+/// The keyspace of the subscriptions of the ring `default`. Its entity rule is the delimiter `/`.
 pub const SUBSCRIPTIONS: &str = "subscriptions";
 
-/// The keyspace of all queues. Its entity rule is the delimiter `/`.
+/// The keyspace of the queues of the ring `default`. Its entity rule is the delimiter `/`.
 pub const QUEUES: &str = "queues";
 
 /// Equal parts of the ring that a subscription's members share. Further members stand by.
@@ -44,6 +45,23 @@ pub struct Progress {
     pub lowest: u64,
     /// The number of live members.
     pub members: usize,
+}
+
+/// Returns the name that the keyspace `base`, [`QUEUES`] or [`SUBSCRIPTIONS`], has in a ring:
+/// `BASE-RING`, or `BASE` in `default`.
+pub fn name_in(base: &str, ring: &str) -> String {
+    match ring {
+        "" | DEFAULT_RING => base.to_owned(),
+        ring => format!("{base}-{ring}"),
+    }
+}
+
+/// Returns whether `keyspace` is what [`name_in`] returns.
+pub fn is_name_in(base: &str, ring: &str, keyspace: &str) -> bool {
+    keyspace.strip_prefix(base).is_some_and(|rest| match ring {
+        "" | DEFAULT_RING => rest.is_empty(),
+        ring => rest.strip_prefix('-') == Some(ring),
+    })
 }
 
 /// Splits a key into the subscription's name and the rest. `None` for any other key.

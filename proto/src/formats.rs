@@ -25,6 +25,8 @@ pub const QUEUE_CALLS: u32 = 6;
 pub const RESTORE_IMPORTS: u32 = 6;
 /// Adds deltas of up to 1 GiB, whose parts any node may write.
 pub const DELTA_PARTS: u32 = 6;
+/// Adds rings other than `default`, and the descriptor that names one.
+pub const RINGS: u32 = 6;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = ROUNDS;
 

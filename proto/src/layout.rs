@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::limits::check_learners;
+use crate::rings;
 use crate::v1::{self, NodeState, RegionReplicas, ReplicaRole, Survive};
 
-/// The ring that holds every shard.
+/// The name of the ring that always exists.
 pub const DEFAULT_RING: &str = "default";
 
 /// Zones, or regions, that a majority needs to outlast the loss of any one.
@@ -53,17 +54,25 @@ pub fn zones<'a>(nodes: impl IntoIterator<Item = &'a v1::Node> + Clone) -> BTree
     nodes.into_iter().map(zone).collect()
 }
 
-/// Returns the layout of the ring `default`; empty if it has none.
-pub fn of(map: &v1::ShardMap) -> &[RegionReplicas] {
-    let ring = map.rings.iter().find(|ring| ring.name == DEFAULT_RING);
+/// Returns the layout of a ring. Only `default` can have none, and it is then empty.
+pub fn of(map: &v1::ShardMap, ring: u64) -> &[RegionReplicas] {
+    let ring = map.rings.iter().find(|it| it.id == ring);
     ring.map(|ring| ring.regions.as_slice()).unwrap_or_default()
 }
 
-/// Records the layout of the ring `default`, in place of the settings that it replaces.
-pub fn set(map: &mut v1::ShardMap, regions: Vec<RegionReplicas>) {
-    map.replicas = regions.iter().map(|region| region.voters).sum();
-    map.read_replicas.clear();
-    map.rings = vec![v1::Ring { name: DEFAULT_RING.to_owned(), regions }];
+/// Records the layout of a ring that exists. That of `default` replaces the settings for voters and
+/// read replicas.
+pub fn set(map: &mut v1::ShardMap, ring: u64, regions: Vec<RegionReplicas>) {
+    if ring == rings::DEFAULT {
+        map.replicas = regions.iter().map(|region| region.voters).sum();
+        map.read_replicas.clear();
+        if map.rings.iter().all(|it| it.id != ring) {
+            map.rings.insert(0, v1::Ring { name: DEFAULT_RING.to_owned(), ..v1::Ring::default() });
+        }
+    }
+    if let Some(entry) = map.rings.iter_mut().find(|it| it.id == ring) {
+        entry.regions = regions;
+    }
 }
 
 /// Returns the failure that a layout is made to survive.
@@ -210,15 +219,15 @@ pub fn voters_by_region<'a>(map: &'a v1::ShardMap, shard: &v1::Shard) -> BTreeMa
 
 /// Returns whether a shard has just the voters that the layout asks for, or there is no layout.
 pub fn is_met(map: &v1::ShardMap, shard: &v1::Shard) -> bool {
-    let voting = of(map).iter().filter(|region| region.voters > 0);
+    let voting = of(map, shard.ring).iter().filter(|region| region.voters > 0);
     let wanted: BTreeMap<&str, u32> = voting.map(|it| (it.region.as_str(), it.voters)).collect();
     wanted.is_empty() || wanted == voters_by_region(map, shard)
 }
 
-/// Returns the nodes outside the regions that have voters. A ring without a layout keeps off them,
-/// or the start of a distant node would move data abroad.
+/// Returns the nodes outside the regions that have voters. A ring without a layout, which is then the
+/// only one, keeps off them, or the start of a distant node would move data abroad.
 pub fn nodes_abroad(map: &v1::ShardMap) -> BTreeSet<u64> {
-    if !of(map).is_empty() || map.nodes.iter().all(|node| node.region.is_empty()) {
+    if !of(map, rings::DEFAULT).is_empty() || map.nodes.iter().all(|node| node.region.is_empty()) {
         return BTreeSet::new();
     }
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
@@ -232,7 +241,8 @@ pub fn nodes_abroad(map: &v1::ShardMap) -> BTreeSet<u64> {
 /// Checks the move of a voter between nodes, where 0 is none. It must stay in its region or bring
 /// the shard closer to its layout, and must not let a single region commit writes.
 pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<(), String> {
-    let (layout, source, target) = (of(map), region_of(map, from), region_of(map, to));
+    let layout = of(map, rings::of_shard(map, shard));
+    let (source, target) = (region_of(map, from), region_of(map, to));
     if to == 0 {
         return check_removal(map, shard, source);
     }
@@ -265,7 +275,7 @@ pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<
 /// Checks the removal of a voter from a region that has too many. Its plan has counted on earlier
 /// moves, which may have failed.
 fn check_removal(map: &v1::ShardMap, shard: u64, source: &str) -> Result<(), String> {
-    let layout = of(map);
+    let layout = of(map, rings::of_shard(map, shard));
     let entry = map.shards.iter().find(|it| it.id == shard);
     let Some(entry) = entry.filter(|_| goal(layout) == Survive::Region) else { return Ok(()) };
     let mut counts = voters_by_region(map, entry);

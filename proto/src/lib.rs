@@ -57,6 +57,8 @@ pub mod queue;
 
 pub mod shard_map;
 
+pub mod rings;
+
 pub mod layout;
 
 pub mod survival;

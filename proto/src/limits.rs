@@ -197,6 +197,14 @@ pub const KEYSPACE_NAME_MAX: usize = 64;
 /// Maximum keyspaces per cluster, since every shard map includes them all. Beyond: `TOO_LARGE`.
 pub const KEYSPACES_MAX: usize = 1_000;
 
+/// Maximum rings per cluster, including `default`, since each has its own rounds of planning and of
+/// holding history. Beyond: `TOO_LARGE`.
+pub const RINGS_MAX: usize = 16;
+
+/// Maximum bytes of a ring's name, which is also part of the names of two keyspaces. Beyond:
+/// `INVALID_ARGUMENT`.
+pub const RING_NAME_MAX: usize = 32;
+
 /// Maximum shards, excluding the meta group: dozens per node on a hundred nodes. Beyond: `init`
 /// fails with `TOO_LARGE`, and shards are not split further.
 pub const SHARDS_MAX: usize = 4_096;

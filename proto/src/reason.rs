@@ -283,6 +283,8 @@ reasons! {
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Never, NotApplied, Refusal;
     /// The caller has no grant for the request, or nobody may make it, such as a write to `system`.
     NotAllowed = "NOT_ALLOWED", PermissionDenied, Never, NotApplied, Refusal;
+    /// A batch would write to the keyspaces of several rings.
+    CrossRing = "CROSS_RING", InvalidArgument, Never, NotApplied, Refusal;
     /// This version does not support the request.
     Unsupported = "UNSUPPORTED", Unimplemented, Never, NotApplied, Refusal;
 

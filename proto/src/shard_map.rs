@@ -7,9 +7,11 @@
 //!    including the first such byte, or all of it if there is none. `prefix`: the first n bytes, or
 //!    the whole key if it is shorter.
 //! 2. **Position.** Hash the entity. The crate's README gives the formula and test vectors.
-//! 3. **Shard.** Find the arc `[start, end)` that contains the position; `end = 0` means 2⁶⁴. Skip
-//!    shard 0, the meta group, which has no arc. Try `leader_node` first, then the other voters. A
-//!    read that may be stale can go to any replica that is not `joining`.
+//! 3. **Shard.** Among the shards with the keyspace's `ring`, find the arc `[start, end)` that
+//!    contains the position; `end = 0` means 2⁶⁴. Skip shard 0, the meta group, which has no arc.
+//!    Try `leader_node` first, then the other voters. A read that may be stale can go to any
+//!    replica that is not `joining`. The map has other rings than `default` only if the call for it
+//!    has the header `coracle-rings`.
 //! 4. **Errors.** Read `google.rpc.ErrorInfo` with domain `coracle`. On `NOT_LEADER`, go to
 //!    `leader_addr`. On `STALE_ROUTE`, fetch the map again. Unless the metadata say
 //!    `outcome: not_applied`, retry a write only with the same `request_id`.
@@ -22,23 +24,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
+use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, RINGS_MAX, SHARDS_MAX};
 use crate::reason::{Fault, Outcome, Reason};
 use crate::ring::{self, Arc, Position};
-use crate::{cluster, formats, layout, v1};
+use crate::{cluster, formats, rings, v1};
 
 mod delta;
 mod descriptor;
 mod marked;
+mod ring_view;
 
 pub use delta::DeltaError;
 use descriptor::check_count;
 pub use descriptor::{
-    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Epoch, Keyspace, KeyspaceId,
-    META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId, ReplicaRole,
-    SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError, fenced_name, split_fence,
+    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DEFAULT_RING_ID, DELETED_KEYSPACE_PREFIX, Epoch,
+    Keyspace, KeyspaceId, META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId,
+    ReplicaRole, RingId, SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError,
+    fenced_name, split_fence,
 };
 pub use marked::MarkedMap;
+pub use ring_view::Ring;
+use ring_view::{RingSpan, checked_rings};
 
 /// Fence of a default keyspace that starts closed. Restores draw higher ones.
 pub const FIRST_FENCE: u64 = 1;
@@ -49,16 +55,17 @@ const REPLICAS_DEFAULT: usize = 3;
 /// A validated shard map.
 ///
 /// Invariants:
-/// - the arcs tile the ring exactly, so [`ShardMap::locate`] always finds one shard;
-/// - shard, replica, node and keyspace ids and keyspace names are unique.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// - the arcs of each ring tile it exactly, so [`Ring::locate`] always finds one shard;
+/// - every shard and keyspace belongs to one of the map's rings;
+/// - all ids, and the names of keyspaces and rings, are unique.
+#[derive(Clone, Debug, PartialEq)]
 pub struct ShardMap {
     cluster_id: String,
     hash_seed: u64,
     epoch: Epoch,
     server_time_ms: u64,
     meta: Shard,
-    /// In ring order; each has an arc.
+    /// By ring and start; each has an arc.
     shards: Vec<Shard>,
     /// First position of each shard, kept apart for a compact binary search.
     starts: Vec<Position>,
@@ -82,12 +89,17 @@ pub struct ShardMap {
     /// Empty unless the cluster is a standby, or has taken over by a switchover.
     standby_of: String,
     round_trip_ms: u32,
-    /// The name and layout of each ring that has one.
-    rings: Vec<(String, Vec<v1::RegionReplicas>)>,
+    /// As sent: the rings that have a layout.
+    layouts: Vec<v1::Ring>,
+    /// Every ring, by id.
+    spans: Vec<RingSpan>,
     has_deltas: bool,
     /// See [`ShardMap::set_held`].
     is_held: bool,
 }
+
+/// The generated `v1::Ring` has no floats, but lacks the derive because it contains a list.
+impl Eq for ShardMap {}
 
 impl ShardMap {
     /// Validates an untrusted map, whose lists may be in any order. Never panics.
@@ -112,6 +124,7 @@ impl ShardMap {
         for shard in &map.shards {
             check_count("replicas of a shard", REPLICAS_MAX, shard.replicas.len())?;
         }
+        check_count("rings", RINGS_MAX, map.rings.len())?;
         check_count("nodes", NODES_MAX, map.nodes.len())?;
         check_count("settings of read replicas", LEARNERS_MAX as usize, map.read_replicas.len())?;
         // Two more for `system` and `default`.
@@ -131,10 +144,9 @@ impl ShardMap {
         let (meta, shards) = checked_shards(&map.shards, shard)?;
         let KeyspaceTable { mut keyspaces, names, unsupported } =
             checked_keyspaces(&map.keyspaces)?;
-        if let Some(losses) = &map.losses {
-            for keyspace in keyspaces.values_mut().filter(|it| it.id != SYSTEM_KEYSPACE) {
-                (keyspace.kept_upto, keyspace.lost_before) = (losses.kept_upto, losses.lost_before);
-            }
+        let spans = checked_rings(&map.rings, &shards, keyspaces.values())?;
+        for keyspace in keyspaces.values_mut().filter(|it| it.id != SYSTEM_KEYSPACE) {
+            (keyspace.kept_upto, keyspace.lost_before) = rings::losses(map, keyspace.ring.0);
         }
         let starts = shards.iter().filter_map(|shard| shard.arc).map(Arc::start).collect();
         let indexes = shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
@@ -160,14 +172,15 @@ impl ShardMap {
             role: map.role,
             standby_of: map.standby_of.clone(),
             round_trip_ms: map.round_trip_ms,
-            rings: map.rings.iter().map(|ring| (ring.name.clone(), ring.regions.clone())).collect(),
+            layouts: map.rings.clone(),
+            spans,
             has_deltas: map.has_deltas,
             is_held: false,
         };
         Ok((checked, unsupported))
     }
 
-    /// Converts to the wire form: shard 0 first, then ring order.
+    /// Converts to the wire form: shard 0 first, then by ring and start.
     pub fn to_proto(&self) -> v1::ShardMap {
         v1::ShardMap {
             shards: self.all_shards().map(Shard::to_proto).collect(),
@@ -198,12 +211,7 @@ impl ShardMap {
             round_trip_ms: self.round_trip_ms,
             has_deltas: self.has_deltas,
             has_default_shards: false,
-            rings: self
-                .rings
-                .iter()
-                .cloned()
-                .map(|(name, regions)| v1::Ring { name, regions })
-                .collect(),
+            rings: self.layouts.clone(),
         }
     }
 
@@ -277,18 +285,11 @@ impl ShardMap {
         self.server_time_ms
     }
 
-    /// Returns the shard at a position.
-    pub fn locate(&self, position: Position) -> &Shard {
-        let next_index = self.starts.partition_point(|start| *start <= position);
-        // No underflow: the arcs tile the ring, so the first starts at 0.
-        &self.shards[next_index - 1]
-    }
-
     /// Returns the shard of a key.
     pub fn locate_key(&self, keyspace: &Keyspace, key: &[u8]) -> &Shard {
         match keyspace.id {
             SYSTEM_KEYSPACE => &self.meta,
-            _ => self.locate(self.position_of(keyspace, key)),
+            _ => self.ring(keyspace.ring).locate(self.position_of(keyspace, key)),
         }
     }
 
@@ -297,8 +298,8 @@ impl ShardMap {
         ring::position(self.hash_seed, keyspace.id.0, keyspace.rule.entity(key))
     }
 
-    /// Returns the shards in ring order, without the meta group.
-    pub fn shards(&self) -> &[Shard] {
+    /// Returns the shards of all rings, whose arcs overlap. See [`Ring::shards`] for those of one.
+    pub fn data_shards(&self) -> &[Shard] {
         &self.shards
     }
 
@@ -307,7 +308,7 @@ impl ShardMap {
         &self.meta
     }
 
-    /// Returns the meta group, then the other shards in ring order.
+    /// Returns the meta group, then the other shards by ring and start.
     pub fn all_shards(&self) -> impl Iterator<Item = &Shard> {
         std::iter::once(&self.meta).chain(&self.shards)
     }
@@ -360,12 +361,13 @@ impl ShardMap {
         self.keyspaces.values()
     }
 
-    /// Returns the desired read replicas per shard, by zone.
+    /// Returns the desired read replicas per shard of `default`, by zone.
     pub fn read_replicas(&self) -> &[ReadReplicas] {
         &self.read_replicas
     }
 
-    /// Returns the desired voters per shard, given enough nodes.
+    /// Returns the desired voters of the meta group and of the shards of `default`, given enough
+    /// nodes.
     pub fn replicas(&self) -> usize {
         if self.replicas == 0 { REPLICAS_DEFAULT } else { self.replicas as usize }
     }
@@ -373,12 +375,6 @@ impl ShardMap {
     /// Returns the longest round trip between nodes that the cluster's timeouts allow for.
     pub fn round_trip(&self) -> Duration {
         Duration::from_millis(self.round_trip_ms.into())
-    }
-
-    /// Returns the [`layout`] of the ring `default`; empty if it has none.
-    pub fn layout(&self) -> &[v1::RegionReplicas] {
-        let ring = self.rings.iter().find(|(name, _)| name == layout::DEFAULT_RING);
-        ring.map(|(_, regions)| regions.as_slice()).unwrap_or_default()
     }
 
     /// Returns a node's region; empty if it names none or is unknown.
@@ -429,7 +425,7 @@ impl ShardMap {
     }
 }
 
-/// Validates the shards. Returns the meta group, and the others in ring order.
+/// Validates the shards. Returns the meta group, and the others by ring and start.
 fn checked_shards(
     protos: &[v1::Shard],
     parse_shard: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
@@ -453,8 +449,7 @@ fn checked_shards(
     }
     let why = "the meta group is missing";
     let meta = meta.ok_or(ShardMapError::Shard { id: META_SHARD, why })?;
-    shards.sort_by_key(|shard| shard.arc.map(Arc::start));
-    ring::check_tiling(shards.iter().filter_map(|shard| shard.arc))?;
+    shards.sort_by_key(|shard| (shard.ring, shard.arc.map(Arc::start)));
     Ok((meta, shards))
 }
 

@@ -187,7 +187,7 @@ mod tests {
     /// Checks a state at index 5, with the arc `[10, 20)` and its ceiling at or above the version.
     fn verdict(clock_ms: u64, change: impl FnOnce(&mut ArcAtVersion)) -> String {
         let (version, clock) = (HybridTime::at_ms(VERSION_MS).0, HybridTime::at_ms(clock_ms).0);
-        let descriptor = Some(Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 });
+        let descriptor = Some(Descriptor { shard: 1, ring: 0, arc: Some((10, 20)), epoch: 1 });
         let ceiling = clock.max(version);
         let mut state = GroupState { clock, ceiling, descriptor, ..GroupState::default() };
         state.history.end_entry(clock);

@@ -28,9 +28,10 @@ impl Applied {
         let clock = meta(store, MetaName::CLOCK)?.get(1..)?.try_get_u64().ok()?;
         let record = meta(store, MetaName::DESCRIPTOR)?;
         let mut bytes = record.get(1..)?;
+        let ring = if record[0] == 2 { bytes.try_get_u64().ok()? } else { 0 };
         let (shard, epoch) = pair(&mut bytes)?;
         let arc = if flag(&mut bytes)? { Some(pair(&mut bytes)?) } else { None };
-        Some(Applied { position, descriptor: Descriptor { shard, arc, epoch }, clock })
+        Some(Applied { position, descriptor: Descriptor { shard, ring, arc, epoch }, clock })
     }
 }
 

@@ -3546,6 +3546,9 @@ pub struct Keyspace {
     /// watches, subscriptions or cached reads.
     #[prost(bool, tag = "9")]
     pub change_log_off: bool,
+    /// The id of the ring that holds its keys; 0 is `default`. Fixed at creation.
+    #[prost(uint64, tag = "10")]
+    pub ring: u64,
 }
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3572,7 +3575,7 @@ pub struct Replica {
     #[prost(bool, tag = "7")]
     pub goes: bool,
 }
-/// One arc \[start, end) of the ring and its replicas. end = 0 means 2^64.
+/// One arc \[start, end) of a ring and its replicas. end = 0 means 2^64.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Shard {
     /// Shard 0 is the meta group and has no arc.
@@ -3599,6 +3602,9 @@ pub struct Shard {
     /// True until all initial replicas exist. Afterwards no replica id is ever created again.
     #[prost(bool, tag = "8")]
     pub forming: bool,
+    /// The id of its ring; 0 is `default`, whose layout the meta group has too.
+    #[prost(uint64, tag = "9")]
+    pub ring: u64,
 }
 /// One server process.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3646,7 +3652,7 @@ pub struct ShardMap {
     /// Rises with every change of arcs, replicas, nodes or keyspaces; not with leader hints.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// In ring order, shard 0 first.
+    /// Shard 0, and then the others by their ring's id and their start.
     #[prost(message, repeated, tag = "4")]
     pub shards: ::prost::alloc::vec::Vec<Shard>,
     /// All nodes.
@@ -3689,7 +3695,9 @@ pub struct ShardMap {
     /// the setting raft.round_trip. Clients lengthen their default timeouts by it.
     #[prost(uint32, tag = "16")]
     pub round_trip_ms: u32,
-    /// The rings that have a layout. Every shard is in the ring `default`. Needs active version 4.
+    /// The rings that have a layout, by id: `default` may have none, and needs active version 4 for
+    /// one. Other rings need version 6, and only a call with the header `coracle-rings` learns of them
+    /// and of their shards, keyspaces and nodes.
     #[prost(message, repeated, tag = "17")]
     pub rings: ::prost::alloc::vec::Vec<Ring>,
     /// Whether the cluster has a continuous backup. A node that starts then serves only once the
@@ -3703,13 +3711,22 @@ pub struct ShardMap {
 /// A set of shards whose arcs cover all positions, and the regions of their replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Ring {
-    /// The name; always `default` so far.
+    /// \[a-z0-9\_-\]{1,32}.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// The replicas of each shard. Leaders prefer earlier regions, and the first is the home. This
     /// layout replaces ShardMap.replicas and ShardMap.read_replicas.
     #[prost(message, repeated, tag = "2")]
     pub regions: ::prost::alloc::vec::Vec<RegionReplicas>,
+    /// 0 for `default`, and otherwise the id of the ring's first shard. Never reused.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// As Losses.lost_before, which applies only to `default`.
+    #[prost(uint64, tag = "4")]
+    pub lost_before: u64,
+    /// As Losses.kept_upto, which applies only to `default`.
+    #[prost(uint64, tag = "5")]
+    pub kept_upto: u64,
 }
 /// The replicas that each shard of a ring has in one region.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3743,7 +3760,8 @@ pub struct MapDelta {
     #[prost(uint64, tag = "1")]
     pub since_epoch: u64,
     /// The new map, without the shards, nodes and keyspaces that have not changed. A shard replaces
-    /// the one with its id and all that it overlaps.
+    /// the one with its id and all of its ring that it overlaps. The shards of a ring that is not
+    /// listed are removed.
     #[prost(message, optional, tag = "2")]
     pub changed: ::core::option::Option<ShardMap>,
     /// Whether `changed` has all nodes and keyspaces, because one was removed.
@@ -3831,6 +3849,9 @@ pub struct CreateKeyspaceRequest {
     /// See Keyspace.change_log_off. Needs active version 3.
     #[prost(bool, tag = "6")]
     pub change_log_off: bool,
+    /// The name of the ring that will hold its keys; empty means `default`.
+    #[prost(string, tag = "7")]
+    pub ring: ::prost::alloc::string::String,
 }
 /// See ClusterService.CreateKeyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5416,6 +5437,9 @@ pub struct GroupStatus {
     /// Whether a comparison found that the replica differs from two others.
     #[prost(bool, tag = "23")]
     pub differs: bool,
+    /// The id of its ring; 0 is `default`.
+    #[prost(uint64, tag = "24")]
+    pub ring: u64,
 }
 /// See AdminService.CompareReplicas.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5876,6 +5900,12 @@ pub struct SetRingRequest {
     /// Only report what would happen.
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
+    /// What to do with the ring.
+    #[prost(enumeration = "RingAction", tag = "4")]
+    pub action: i32,
+    /// The number of shards of a new ring; 0 chooses it as init does.
+    #[prost(uint32, tag = "5")]
+    pub shards: u32,
 }
 /// See AdminService.SetRing.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6777,6 +6807,40 @@ impl Survive {
             "SURVIVE_UNSPECIFIED" => Some(Self::Unspecified),
             "SURVIVE_ZONE" => Some(Self::Zone),
             "SURVIVE_REGION" => Some(Self::Region),
+            _ => None,
+        }
+    }
+}
+/// See SetRingRequest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RingAction {
+    /// Changes the layout of a ring that exists.
+    Set = 0,
+    /// Creates a ring with empty shards. Repeating it with the same layout changes nothing. Needs
+    /// active version 6 and ADMIN.
+    Create = 1,
+    /// Removes a ring that has no keyspaces and no backups. Needs ADMIN.
+    Remove = 2,
+}
+impl RingAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Set => "RING_ACTION_SET",
+            Self::Create => "RING_ACTION_CREATE",
+            Self::Remove => "RING_ACTION_REMOVE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RING_ACTION_SET" => Some(Self::Set),
+            "RING_ACTION_CREATE" => Some(Self::Create),
+            "RING_ACTION_REMOVE" => Some(Self::Remove),
             _ => None,
         }
     }
@@ -10622,6 +10686,9 @@ pub struct BackupSettings {
     /// Needs active version 4.
     #[prost(bool, tag = "7")]
     pub continuous: bool,
+    /// The name of the ring whose keyspaces it copies; empty means `default`.
+    #[prost(string, tag = "8")]
+    pub ring: ::prost::alloc::string::String,
 }
 /// How far the deltas of a continuous backup reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13416,6 +13483,9 @@ pub struct SurveyedReplica {
     /// not ended.
     #[prost(uint64, tag = "14")]
     pub pending_batch_parts: u64,
+    /// The id of its ring; 0 is `default`.
+    #[prost(uint64, tag = "15")]
+    pub ring: u64,
 }
 /// What a recovery does. The nodes derive the new shard and replica ids from it, so all of them must
 /// get the same plan.

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{META_SHARD, NodeId, ReplicaRole, ShardId, ShardMap, ShardMapError};
-use crate::v1;
+use super::{META_SHARD, NodeId, ReplicaRole, RingId, Shard, ShardId, ShardMap, ShardMapError};
+use crate::ring::Position;
+use crate::{rings, v1};
 
 /// Why a delta does not fit a map. The receiver then needs the whole map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +49,7 @@ impl ShardMap {
             return Ok(None);
         }
         let mut wire = changed.clone();
-        wire.shards.extend(self.shards_beside(&changed.shards));
+        wire.shards.extend(self.shards_beside(changed));
         if !delta.lists_all {
             let ids: BTreeSet<u64> = changed.nodes.iter().map(|it| it.id).collect();
             let kept = self.nodes().filter(|it| !ids.contains(&it.id.0));
@@ -120,17 +121,19 @@ impl ShardMap {
         self.own_fields() == other
     }
 
-    /// Returns the shards that `changed` does not replace.
-    fn shards_beside(&self, changed: &[v1::Shard]) -> Vec<v1::Shard> {
-        let mut replaced: BTreeSet<u64> = changed.iter().map(|it| it.id).collect();
-        for shard in changed.iter().filter(|it| it.id != META_SHARD.0) {
-            let index_of = |at: u64| self.starts.partition_point(|start| start.0 <= at) - 1;
-            // An end of 0 means 2⁶⁴. The range is inverted only for an invalid shard.
-            let overlapped = index_of(shard.start)..=index_of(shard.end.wrapping_sub(1));
-            replaced.extend(overlapped.map(|index| self.shards[index].id.0));
+    /// Returns the shards that `changed` does not replace, and whose ring it still has.
+    fn shards_beside(&self, changed: &v1::ShardMap) -> Vec<v1::Shard> {
+        let mut replaced: BTreeSet<u64> = changed.shards.iter().map(|it| it.id).collect();
+        for shard in changed.shards.iter().filter(|it| it.id != META_SHARD.0) {
+            // An end of 0 means 2⁶⁴.
+            let (first, last) = (Position(shard.start), Position(shard.end.wrapping_sub(1)));
+            let overlapped = self.ring(RingId(shard.ring)).between(first, last);
+            replaced.extend(overlapped.iter().map(|it| it.id.0));
         }
-        let kept = self.all_shards().filter(|it| !replaced.contains(&it.id.0));
-        kept.map(|it| it.to_proto()).collect()
+        let stays = |it: &&Shard| {
+            !replaced.contains(&it.id.0) && rings::ids(changed).any(|id| id == it.ring.0)
+        };
+        self.all_shards().filter(stays).map(Shard::to_proto).collect()
     }
 }
 

@@ -45,10 +45,16 @@ number! {
     KeyspaceId(u32)
 }
 number! {
+    /// Id of a ring. [`DEFAULT_RING_ID`] is 0, and any other is that of the ring's first shard.
+    RingId(u64)
+}
+number! {
     /// Change counter of a shard's descriptor or of the whole map. Higher is newer.
     Epoch(u64)
 }
 
+/// The ring that always exists. The meta group has its layout.
+pub const DEFAULT_RING_ID: RingId = RingId(0);
 /// The meta group: holds the cluster's own records. It has no arc.
 pub const META_SHARD: ShardId = ShardId(0);
 /// Keyspace of the cluster's records. It lives in [`META_SHARD`], outside the ring; clients may not
@@ -110,6 +116,8 @@ pub struct ReadReplicas {
 pub struct Shard {
     /// Its id.
     pub id: ShardId,
+    /// Its ring, which never changes.
+    pub ring: RingId,
     /// The shard's arc; `None` exactly for [`META_SHARD`].
     pub arc: Option<Arc>,
     /// Raised by every split, merge and membership change.
@@ -131,6 +139,8 @@ pub struct Keyspace {
     pub id: KeyspaceId,
     /// `[a-z0-9_-]{1,64}`.
     pub name: String,
+    /// The ring that holds its keys. Fixed at creation.
+    pub ring: RingId,
     /// The entity rule. Fixed at creation.
     pub rule: EntityRule,
     /// How long old versions stay readable, in milliseconds.
@@ -144,9 +154,9 @@ pub struct Keyspace {
     /// The version at which a restore opened the keyspace, or at which it was created under what
     /// may be a deleted one's name; otherwise 0.
     pub readable_from: u64,
-    /// The map's [`v1::Losses::kept_upto`].
+    /// Its ring's [`v1::Losses::kept_upto`].
     pub kept_upto: u64,
-    /// The map's [`v1::Losses::lost_before`].
+    /// Its ring's [`v1::Losses::lost_before`].
     pub lost_before: u64,
     /// Whether shards keep no change log for the keyspace.
     pub change_log_off: bool,
@@ -183,6 +193,14 @@ pub enum ShardMapError {
     /// The arcs do not tile the ring.
     #[error("shard map: {0}")]
     Tiling(#[from] TilingError),
+    /// An invalid ring.
+    #[error("shard map: ring {id}: {why}")]
+    Ring {
+        /// Its id.
+        id: RingId,
+        /// The defect.
+        why: &'static str,
+    },
     /// An invalid shard.
     #[error("shard map: shard {id}: {why}")]
     Shard {
@@ -252,7 +270,7 @@ impl Shard {
         let id = ShardId(shard.id);
         let invalid = |why| ShardMapError::Shard { id, why };
         let arc = match id {
-            META_SHARD if shard.start == 0 && shard.end == 0 => None,
+            META_SHARD if shard.start == 0 && shard.end == 0 && shard.ring == 0 => None,
             META_SHARD => return Err(invalid("the meta group has no arc")),
             _ => {
                 Some(Arc::new(shard.start, shard.end).ok_or(invalid("its arc is empty or wraps"))?)
@@ -285,6 +303,7 @@ impl Shard {
         let epoch = Epoch(shard.epoch);
         let mut checked = Shard {
             id,
+            ring: RingId(shard.ring),
             arc,
             epoch,
             replicas,
@@ -321,12 +340,13 @@ impl Shard {
             leader_node: self.leader.map_or(0, |node| node.0),
             leader_term: self.leader_term,
             forming: self.forming,
+            ring: self.ring.0,
         }
     }
 
-    /// Returns whether the shard's arc holds the position. Always false for the meta group.
-    pub fn contains(&self, position: Position) -> bool {
-        self.arc.is_some_and(|arc| arc.contains(position))
+    /// Returns whether the shard holds this position of a ring. Always false for the meta group.
+    pub fn contains(&self, ring: RingId, position: Position) -> bool {
+        self.ring == ring && self.arc.is_some_and(|arc| arc.contains(position))
     }
 
     /// Returns the replica on a node.
@@ -487,6 +507,7 @@ impl Keyspace {
         Ok(Keyspace {
             id,
             name,
+            ring: RingId(keyspace.ring),
             rule,
             history_ms: keyspace.history_ms,
             revision: keyspace.revision,
@@ -511,6 +532,7 @@ impl Keyspace {
             retries_from_ms: self.retries_from_ms,
             readable_from: self.readable_from,
             change_log_off: self.change_log_off,
+            ring: self.ring.0,
         }
     }
 }

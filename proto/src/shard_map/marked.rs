@@ -157,9 +157,9 @@ impl MarkedMap {
 
 fn differs_in_leader_at_most(old: &Shard, new: &Shard) -> bool {
     // A new field must not go unmarked, so this names them all.
-    let Shard { id, arc, epoch, replicas, leader: _, leader_term: _, forming } = old;
-    (id, arc, epoch, replicas, forming)
-        == (&new.id, &new.arc, &new.epoch, &new.replicas, &new.forming)
+    let Shard { id, ring, arc, epoch, replicas, leader: _, leader_term: _, forming } = old;
+    (id, ring, arc, epoch, replicas, forming)
+        == (&new.id, &new.ring, &new.arc, &new.epoch, &new.replicas, &new.forming)
 }
 
 /// Returns the marks of the entries in `new`: `change` for those that differ from the old ones.

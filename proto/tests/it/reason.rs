@@ -114,6 +114,7 @@ fn codes_and_meanings_as_published() {
         "TRANSACTION_ABORTED Aborted Never not_applied",
         "UNAUTHENTICATED Unauthenticated Never not_applied",
         "NOT_ALLOWED PermissionDenied Never not_applied",
+        "CROSS_RING InvalidArgument Never not_applied",
         "UNSUPPORTED Unimplemented Never not_applied",
         "NOT_INITIALIZED FailedPrecondition Never not_applied",
         "ALREADY_INITIALIZED AlreadyExists Never not_applied",

@@ -132,7 +132,7 @@ pub(super) fn check_absorb(
     }
     let arcs = descriptor.arc.zip(plan.other.arc);
     let ((start, middle), (begin, end)) = arcs.ok_or(ReshapeRefusal::Position)?;
-    if middle != begin || middle == 0 {
+    if middle != begin || middle == 0 || descriptor.ring != plan.other.ring {
         return Err(ReshapeRefusal::Position);
     }
     if !plan.replicas.keys().eq(&state.membership.replicas) {

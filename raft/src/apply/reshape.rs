@@ -63,7 +63,8 @@ pub(super) fn split(
     state.ceiling = state.ceiling.max(version);
     state.lineage.add_rules(&plan.rules);
     let mut child = state.clone();
-    let child_descriptor = Descriptor { shard: plan.child, arc: Some((plan.at, end)), epoch };
+    let child_descriptor =
+        Descriptor { shard: plan.child, ring: descriptor.ring, arc: Some((plan.at, end)), epoch };
     let parent = Descriptor { arc: Some((start, plan.at)), epoch, ..descriptor };
     state.descriptor = Some(parent.clone());
     child.descriptor = Some(child_descriptor.clone());

@@ -31,7 +31,7 @@ impl TestShard {
         let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: true });
         let store = store.expect("an empty disk");
-        let descriptor = Some(Descriptor { shard: 1, arc: Some(ARC), epoch: 1 });
+        let descriptor = Some(Descriptor { shard: 1, ring: 0, arc: Some(ARC), epoch: 1 });
         let mut state =
             GroupState { clock: FROM, ceiling: CLOCK, descriptor, ..GroupState::default() };
         state.start_change_log();

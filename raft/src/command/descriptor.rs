@@ -1,5 +1,5 @@
-//! Defines a group's replicated descriptor: shard id, arc and epoch. The shard map holds a copy;
-//! membership is in Raft's own records.
+//! Defines a group's replicated descriptor: shard id, ring, arc and epoch. The shard map holds a
+//! copy; membership is in Raft's own records.
 
 use bytes::{BufMut, BytesMut};
 use coracle_storage_env::Mutant;
@@ -10,7 +10,10 @@ use crate::wire::{Malformed, Reader};
 /// group.
 pub const SYSTEM_KEYSPACE: u32 = 0;
 
-const FORMAT_VERSION: u8 = 1;
+/// The format of the ring `default`, which every release reads.
+const FORMAT_DEFAULT_RING: u8 = 1;
+/// The format that names another ring.
+const FORMAT_WITH_RING: u8 = 2;
 
 /// A shard's arc and epoch. The authoritative copy is in the group's state and changes only through
 /// its log. Between two copies, the higher epoch wins.
@@ -18,6 +21,9 @@ const FORMAT_VERSION: u8 = 1;
 pub struct Descriptor {
     /// The shard that the group replicates; 0 is the meta group.
     pub shard: u64,
+    /// The id of its ring; 0 is `default`. Only the shard map knows a keyspace's ring, so callers
+    /// must compare the two before they propose or read.
+    pub ring: u64,
     /// `[start, end)` on the ring, `end = 0` meaning 2⁶⁴. `None` is the meta group: it owns exactly
     /// [`SYSTEM_KEYSPACE`] and nothing of the ring.
     pub arc: Option<(u64, u64)>,
@@ -43,11 +49,13 @@ impl Descriptor {
         }
     }
 
-    /// Returns whether the two arcs share a position.
+    /// Returns whether the two arcs share a position of one ring.
     pub(crate) fn overlaps(&self, other: &Descriptor) -> bool {
         let last = |(_, end): (u64, u64)| end.wrapping_sub(1);
         match (self.arc, other.arc) {
-            (Some(one), Some(other)) => one.0 <= last(other) && other.0 <= last(one),
+            (Some(one), Some(two)) if self.ring == other.ring => {
+                one.0 <= last(two) && two.0 <= last(one)
+            }
             _ => false,
         }
     }
@@ -67,7 +75,12 @@ impl Descriptor {
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_u8(FORMAT_VERSION);
+        if self.ring == 0 {
+            out.put_u8(FORMAT_DEFAULT_RING);
+        } else {
+            out.put_u8(FORMAT_WITH_RING);
+            out.put_u64(self.ring);
+        }
         out.put_u64(self.shard);
         out.put_u64(self.epoch);
         out.put_u8(u8::from(self.arc.is_some()));
@@ -78,12 +91,19 @@ impl Descriptor {
     }
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Descriptor, Malformed> {
-        if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("unknown descriptor format version"));
-        }
+        let ring = match reader.u8()? {
+            FORMAT_DEFAULT_RING => 0,
+            FORMAT_WITH_RING => match reader.u64()? {
+                0 => {
+                    return Err(Malformed("descriptor names the default ring in the wrong format"));
+                }
+                ring => ring,
+            },
+            _ => return Err(Malformed("unknown descriptor format version")),
+        };
         let (shard, epoch) = (reader.u64()?, reader.u64()?);
         let arc = reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?;
-        let descriptor = Descriptor { shard, arc, epoch };
+        let descriptor = Descriptor { shard, ring, arc, epoch };
         if !descriptor.is_valid() {
             return Err(Malformed("descriptor has an invalid arc or epoch"));
         }
@@ -96,7 +116,7 @@ mod tests {
     use super::*;
 
     fn shard(arc: Option<(u64, u64)>) -> Descriptor {
-        Descriptor { shard: 7, arc, epoch: 3 }
+        Descriptor { shard: 7, ring: 0, arc, epoch: 3 }
     }
 
     #[test]
@@ -122,6 +142,8 @@ mod tests {
         assert!(overlap(Some((u64::MAX, 0)), Some((0, 0))));
         assert!(!overlap(Some((5, 9)), Some((9, 0))) && !overlap(Some((9, 0)), Some((5, 9))));
         assert!(!overlap(None, Some((0, 0))));
+        let whole = shard(Some((0, 0)));
+        assert!(!whole.overlaps(&Descriptor { ring: 9, ..whole.clone() }));
     }
 
     #[test]
@@ -136,7 +158,8 @@ mod tests {
 
     #[test]
     fn encoding_round_trips_and_rejects_invalid_input() {
-        for descriptor in [shard(None), shard(Some((0, 0))), shard(Some((10, 20)))] {
+        let abroad = Descriptor { ring: 9, ..shard(Some((0, 0))) };
+        for descriptor in [shard(None), shard(Some((0, 0))), shard(Some((10, 20))), abroad] {
             let mut out = BytesMut::new();
             descriptor.put(&mut out);
             let mut reader = Reader::new(out.freeze());

@@ -185,7 +185,8 @@ impl Host {
 fn merged(left: &Descriptor, plan: &AbsorbShard) -> Option<Descriptor> {
     let ((start, middle), (begin, end)) = left.arc.zip(plan.other.arc)?;
     let epoch = plan.merged_epoch(left);
-    (middle == begin).then_some(Descriptor { shard: left.shard, arc: Some((start, end)), epoch })
+    let joined = Descriptor { shard: left.shard, ring: left.ring, arc: Some((start, end)), epoch };
+    (middle == begin && left.ring == plan.other.ring).then_some(joined)
 }
 
 /// Creates the new replica's store; durable when it returns. Blocks.

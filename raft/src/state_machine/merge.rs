@@ -290,7 +290,7 @@ mod tests {
         let store = store.expect("an empty disk");
         let mut batch = store.indexed_batch();
         let mut state = GroupState { clock: 9, ceiling: 9, ..GroupState::default() };
-        state.descriptor = Some(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 4 });
+        state.descriptor = Some(Descriptor { shard: 1, ring: 0, arc: Some((0, AT)), epoch: 4 });
         state.lineage.add_rules(&rules);
         (state.merge.merging, state.merge.absorbed) = (merging, absorbed);
         for upper in [false, true] {
@@ -428,7 +428,7 @@ mod tests {
         let plan = AbsorbShard {
             planned: PlannedState { epoch: 4, membership: Position::default() },
             merge: 7,
-            other: Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 4 },
+            other: Descriptor { shard: 2, ring: 0, arc: Some((AT, 0)), epoch: 4 },
             frozen_at: 3,
             replicas: BTreeMap::new(),
             rules: EntityRules::default(),

@@ -109,7 +109,7 @@ fn golden_bytes_of_every_command() {
         hex(&timestamped(Command::RaiseCeiling).encode()),
         "010200000000000000010000000000000002"
     );
-    let shard = Descriptor { shard: 3, arc: Some((4, 0)), epoch: 1 };
+    let shard = Descriptor { shard: 3, ring: 0, arc: Some((4, 0)), epoch: 1 };
     assert_eq!(
         hex(&timestamped(Command::InitDescriptor(shard)).encode()),
         "010300000000000000010000000000000002".to_string()
@@ -183,7 +183,7 @@ fn golden_bytes_of_the_commands_of_a_merge() {
     let absorb = AbsorbShard {
         planned: plan,
         merge: 77,
-        other: Descriptor { shard: 2, arc: Some((1 << 63, 0)), epoch: 4 },
+        other: Descriptor { shard: 2, ring: 0, arc: Some((1 << 63, 0)), epoch: 4 },
         frozen_at: 6,
         replicas: BTreeMap::from([(11, 21)]),
         rules,
@@ -369,7 +369,7 @@ fn entries() -> impl Strategy<Value = TimestampedCommand> {
         1 => prop_oneof![Just(Command::RaiseCeiling), Just(Command::StartLog), holds()],
         1 => (any::<u64>(), 1..u64::MAX, any::<bool>()).prop_map(|(shard, epoch, meta)| {
             let arc = (!meta).then_some((epoch / 2, epoch));
-            Command::InitDescriptor(Descriptor { shard, arc, epoch })
+            Command::InitDescriptor(Descriptor { shard, ring: 0, arc, epoch })
         }),
         1 => vec(any::<(u32, u64, u64, bool)>(), 0..4).prop_map(|all| Command::Settings(
             all.into_iter()

@@ -319,7 +319,7 @@ fn cleanup_per_request_is_bounded_and_catches_up() {
 fn golden_bytes_of_the_records() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     group.now_ms = 0x1_0000;
-    let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     group.entry(Command::InitDescriptor(descriptor));
     let id = RequestId { client: 0xC1, sequence: 9, created_ms: 0x1_0000, lowest_unanswered: 3 };
     count(&mut group, id);

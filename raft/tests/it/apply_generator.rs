@@ -198,7 +198,12 @@ impl LogBuilder {
     pub(crate) fn log(steps: &[HistoryStep]) -> Vec<Entry> {
         let mut writer =
             LogBuilder { now_ms: START_MS, term: 1, epoch: 1, ..LogBuilder::default() };
-        writer.push(Command::InitDescriptor(Descriptor { shard: 1, arc: Some(ARC), epoch: 1 }));
+        writer.push(Command::InitDescriptor(Descriptor {
+            shard: 1,
+            ring: 0,
+            arc: Some(ARC),
+            epoch: 1,
+        }));
         steps.iter().for_each(|step| writer.step(step));
         writer.cut();
         writer.log
@@ -246,7 +251,12 @@ impl LogBuilder {
             }
             HistoryStep::Describe => {
                 self.cut();
-                self.push(Command::InitDescriptor(Descriptor { shard: 9, arc: None, epoch: 77 }));
+                self.push(Command::InitDescriptor(Descriptor {
+                    shard: 9,
+                    ring: 0,
+                    arc: None,
+                    epoch: 77,
+                }));
             }
             HistoryStep::Settings(settings) => {
                 self.cut();

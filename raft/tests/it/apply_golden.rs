@@ -64,7 +64,7 @@ fn rocksdb_stores_and_replies_like_0_3_0() {
 fn digests(mut store: Store, seed: u64, entries: usize) -> [u32; 2] {
     let mut history = History { random: seed, now_ms: START_MS, ..History::default() };
     let (mut records, mut replies, mut duplicates) = (Hasher::new(), Hasher::new(), 0);
-    let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let start = [Command::InitDescriptor(descriptor), Command::StartLog];
     store.apply(&start.map(|command| history.entry(command))).expect("valid entries");
     for round in 0..ROUNDS {

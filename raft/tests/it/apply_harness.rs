@@ -27,7 +27,7 @@ impl TestGroup {
     pub(crate) fn new(bounds: Bounds) -> TestGroup {
         let mut group =
             TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
-        let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+        let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
         group.entry(Command::InitDescriptor(descriptor));
         group
     }

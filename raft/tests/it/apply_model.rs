@@ -187,7 +187,7 @@ impl Model {
             && (ARC.0..ARC.1).contains(&request.position)
             && (request.epoch == 0 || request.epoch == self.epoch);
         if !routed {
-            let descriptor = Descriptor { shard: 1, arc: Some(ARC), epoch: self.epoch };
+            let descriptor = Descriptor { shard: 1, ring: 0, arc: Some(ARC), epoch: self.epoch };
             assert_eq!(reply.outcome, Outcome::StaleRoute { descriptor: Some(descriptor) });
             return;
         }

@@ -187,7 +187,7 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     // As after a split, the store still holds out-of-range keys.
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let arc = Some((0, positions[4]));
-    group.entry(Command::InitDescriptor(Descriptor { shard: 1, arc, epoch: 1 }));
+    group.entry(Command::InitDescriptor(Descriptor { shard: 1, ring: 0, arc, epoch: 1 }));
     for (sequence, key) in (1..).zip(keys) {
         let mut write = request(group.id(9, sequence), vec![put(key, "v")]);
         write.position = 0;

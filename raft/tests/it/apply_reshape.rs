@@ -103,14 +103,19 @@ fn split_checks_its_preconditions() {
 #[test]
 fn a_position_outside_the_arc_splits_nothing() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
-    group.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 }));
+    group.entry(Command::InitDescriptor(Descriptor {
+        shard: 1,
+        ring: 0,
+        arc: Some((10, 20)),
+        epoch: 1,
+    }));
     for (at, inside) in [(9, false), (10, false), (11, true), (19, true), (20, false), (21, false)]
     {
         let (_, reshaped, _) = split(&group, members(), SplitShard { at, ..plan() });
         assert_eq!(reshaped.is_ok(), inside, "{at}");
     }
     let mut meta = TestGroup::fresh(Bounds::DEFAULT);
-    meta.entry(Command::InitDescriptor(Descriptor { shard: 0, arc: None, epoch: 1 }));
+    meta.entry(Command::InitDescriptor(Descriptor { shard: 0, ring: 0, arc: None, epoch: 1 }));
     let (_, reshaped, _) = split(&meta, members(), plan());
     assert_eq!(reshaped, Err(ReshapeRefusal::Position), "the meta group never splits");
 }
@@ -205,8 +210,18 @@ const PLANNED: PlannedState = PlannedState { epoch: 1, membership: Position { te
 fn neighbours() -> (TestGroup, TestGroup) {
     let (mut left, mut right) =
         (TestGroup::fresh(Bounds::DEFAULT), TestGroup::fresh(Bounds::DEFAULT));
-    left.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
-    right.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
+    left.entry(Command::InitDescriptor(Descriptor {
+        shard: 1,
+        ring: 0,
+        arc: Some((0, AT)),
+        epoch: 1,
+    }));
+    right.entry(Command::InitDescriptor(Descriptor {
+        shard: 2,
+        ring: 0,
+        arc: Some((AT, 0)),
+        epoch: 1,
+    }));
     (left, right)
 }
 
@@ -295,7 +310,7 @@ fn merge_combines_both_states() {
     let plan = plan_to_absorb(&right);
     let (state, outcome) = absorb(&mut left, &right, &plan);
     let Outcome::Reshaped(Ok(reshaped)) = outcome else { panic!("{outcome:?}") };
-    let wanted = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 2 };
+    let wanted = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 2 };
     assert_eq!((&reshaped.descriptor, state.descriptor.as_ref()), (&wanted, Some(&wanted)));
     assert!(reshaped.version > others.ceiling && reshaped.version > ours.clock);
     assert_eq!(state.dedup.results, ours.dedup.results + others.dedup.results);
@@ -419,7 +434,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
             ..request(group.id(5, 1), vec![put("u", "late")])
         }]),
         Command::RaiseCeiling,
-        Command::InitDescriptor(Descriptor { shard: 9, arc: Some((0, 0)), epoch: 9 }),
+        Command::InitDescriptor(Descriptor { shard: 9, ring: 0, arc: Some((0, 0)), epoch: 9 }),
         Command::Settings(vec![Settings {
             keyspace: KEYSPACE,
             history_ms: 1,
@@ -492,8 +507,18 @@ fn merge_evicts_results_down_to_the_limits() {
     };
     for (old, left_over) in [(90, 99), (20, 120)] {
         let (mut left, mut right) = (TestGroup::fresh(bounds), TestGroup::fresh(bounds));
-        left.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
-        right.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
+        left.entry(Command::InitDescriptor(Descriptor {
+            shard: 1,
+            ring: 0,
+            arc: Some((0, AT)),
+            epoch: 1,
+        }));
+        right.entry(Command::InitDescriptor(Descriptor {
+            shard: 2,
+            ring: 0,
+            arc: Some((AT, 0)),
+            epoch: 1,
+        }));
         // Ties in creation time are broken by client id, so that all replicas evict the same
         // results.
         fill(&mut left, 0..old, 5);

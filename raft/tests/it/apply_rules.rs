@@ -21,16 +21,16 @@ fn group_without_a_descriptor_serves_nothing_and_the_first_one_stays() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let write = request(group.id(1, 1), vec![put("k", "v")]);
     assert_eq!(group.write(write).outcome, Outcome::StaleRoute { descriptor: None });
-    let first = Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 };
+    let first = Descriptor { shard: 1, ring: 0, arc: Some((10, 20)), epoch: 1 };
     group.entry(Command::InitDescriptor(first.clone()));
-    group.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: None, epoch: 9 }));
+    group.entry(Command::InitDescriptor(Descriptor { shard: 2, ring: 0, arc: None, epoch: 9 }));
     assert_eq!(group.store.state().descriptor, Some(first));
 }
 
 #[test]
 fn stale_route_stores_no_result() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
-    let narrow = Descriptor { shard: 1, arc: Some((0, 10)), epoch: 1 };
+    let narrow = Descriptor { shard: 1, ring: 0, arc: Some((0, 10)), epoch: 1 };
     group.entry(Command::InitDescriptor(narrow.clone()));
     // Every entry with requests advances the clock, version ceiling and GC threshold; nothing else
     // may change.
@@ -111,7 +111,7 @@ fn no_version_that_is_used_lies_above_the_ceiling() {
     let entry = TimestampedCommand { timestamp, ceiling: timestamp, command };
     // Start without the version ceiling of the entry that described the group.
     group.store = Store::new(Bounds::DEFAULT);
-    let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let describe =
         TimestampedCommand { timestamp, ceiling: 0, command: Command::InitDescriptor(descriptor) };
     let log = [describe, entry].map(|entry| (1, 1, Payload::Command(entry.encode())));

@@ -97,7 +97,7 @@ fn a_keyspace_whose_log_is_off_gets_no_records() {
 #[test]
 fn meta_group_has_no_log() {
     let mut meta = TestGroup::fresh(Bounds::DEFAULT);
-    meta.entry(Command::InitDescriptor(Descriptor { shard: 0, arc: None, epoch: 1 }));
+    meta.entry(Command::InitDescriptor(Descriptor { shard: 0, ring: 0, arc: None, epoch: 1 }));
     meta.entry(Command::StartLog);
     assert_eq!(meta.store.state().change_log_from(), None);
 }
@@ -109,7 +109,7 @@ fn exactly_the_written_keys_are_logged_however_entries_are_batched() {
     let range =
         DeleteRange { end: Bytes::new(), limit: 9, fence: NO_FENCE, atomic: false, hashing: None };
     let commands = [
-        Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 }),
+        Command::InitDescriptor(Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 }),
         Command::StartLog,
         Command::Writes(vec![
             write(1, vec![put("b", "1"), put("a", "text"), increment("b", 1)]),

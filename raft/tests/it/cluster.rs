@@ -343,7 +343,7 @@ impl TestCluster {
         }
         let members: BTreeMap<u64, NodeId> = (1..=count).map(|n| (10 + n, NodeId(n))).collect();
         for (replica, node) in members.iter().rev() {
-            let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+            let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
             let made = nodes[node].host.create(ReplicaId(*replica), initial).await;
             let group = made.expect("a new replica");
             if node.0 == 1 {

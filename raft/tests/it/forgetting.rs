@@ -96,7 +96,7 @@ impl Cluster {
             Cluster { dir, world: Arc::default(), running: BTreeMap::new(), sequence: 0 };
         for node in 1..=count {
             cluster.start(node).await;
-            let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+            let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
             cluster.host(node).create(ReplicaId(node), initial).await.expect("a new replica");
         }
         let members = (1..=count).map(|node| (node, NodeId(node))).collect();

@@ -209,7 +209,12 @@ fn follow(seed: u64, accepts_late: bool) -> (usize, u64) {
     let history = history(&mut rng);
     let store = store.expect("an empty directory");
     let mut standby = Standby { store, index: 0, rng, sent: Vec::new(), refused: 0, accepts_late };
-    standby.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 }));
+    standby.entry(Command::InitDescriptor(Descriptor {
+        shard: 1,
+        ring: 0,
+        arc: Some((0, 0)),
+        epoch: 1,
+    }));
     standby.entry(Command::Settings(Vec::new()));
     standby.flush();
     standby.entry(Command::BeginImports);
@@ -259,7 +264,12 @@ fn group(arc: (u64, u64)) -> TestGroup {
     let bounds = Bounds { results: 100, result_bytes: 1 << 20, watermarks: 100 };
     let mut group = TestGroup::fresh(bounds);
     group.now_ms = START_MS + NOW_S * 1_000;
-    group.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some(arc), epoch: 1 }));
+    group.entry(Command::InitDescriptor(Descriptor {
+        shard: 1,
+        ring: 0,
+        arc: Some(arc),
+        epoch: 1,
+    }));
     for revision in [1, 2] {
         let settings =
             Settings { keyspace: KEYSPACE, history_ms: 60_000, revision, change_log_off: false };
@@ -667,7 +677,11 @@ fn restore_and_open(seed: u64) -> [usize; 3] {
     let store = target.new_store();
     let state = GroupState::load(&mut store.indexed_batch()).expect("an empty store");
     let (mut shard, arc) = (Shard { store, state, index: 0 }, Some((0, 0)));
-    shard.run(NOW_S, Command::InitDescriptor(Descriptor { shard: 1, arc, epoch: 1 }), None);
+    shard.run(
+        NOW_S,
+        Command::InitDescriptor(Descriptor { shard: 1, ring: 0, arc, epoch: 1 }),
+        None,
+    );
     target.shards.push(shard);
     target.raise_revision();
     let mut position = 0;

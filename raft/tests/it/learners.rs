@@ -42,7 +42,7 @@ impl TestCluster {
 
     pub(crate) async fn make_learner(&mut self) -> Arc<Group> {
         self.add(FOURTH).await;
-        let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+        let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
         self.nodes[&FOURTH].host.create(LEARNER, initial).await.expect("a new replica")
     }
 
@@ -216,7 +216,7 @@ async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
     drop(learner);
     let dir = PathBuf::from("/shards/000000000000000e");
     let never_made = ReplicaId(15);
-    let initial = || Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let initial = || Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
     for round in 2..4 {
         let host = cluster.nodes[&FOURTH].host.clone();
         assert!(round > 2 || cluster.disks[&FOURTH].exists(&dir));

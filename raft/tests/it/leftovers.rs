@@ -27,7 +27,7 @@ use crate::virtual_host::put_request;
 const VALUE: &[u8] = b"a value that must leave the disk";
 const DATA: ReplicaId = ReplicaId(11);
 const META: ReplicaId = ReplicaId(10);
-const DESCRIPTOR: Descriptor = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+const DESCRIPTOR: Descriptor = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
 
 async fn create(host: &Arc<Host>, replica: ReplicaId, initial: Descriptor) {
     let group = host.create(replica, initial).await.expect("a new replica");
@@ -65,7 +65,7 @@ fn has_value(disk: &FaultyFs) -> bool {
 #[tokio::test(start_paused = true)]
 async fn last_data_shard_takes_its_values_along_and_the_other_records_stay() {
     let (disk, host) = with_value().await;
-    create(&host, META, Descriptor { shard: META_SHARD.0, arc: None, epoch: 1 }).await;
+    create(&host, META, Descriptor { shard: META_SHARD.0, ring: 0, arc: None, epoch: 1 }).await;
     let before = host.group(META_SHARD).expect("a replica").status();
     host.destroy(SHARD, DATA).await.expect("a healthy disk");
 

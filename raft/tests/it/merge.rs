@@ -552,7 +552,7 @@ async fn recovery_completes_a_merge_that_the_survivor_has_only_logged() {
 
     let host = boot(&ring.cluster.disks[&node], &[own, other]).await;
     let half = |id: u64, arc, intact| {
-        let descriptor = Descriptor { shard: id, arc: Some(arc), epoch: 1_000 };
+        let descriptor = Descriptor { shard: id, ring: 0, arc: Some(arc), epoch: 1_000 };
         let replica = ReplicaId(id);
         Rebuild { replica, descriptor, intact, rules: rules(), ..rebuild_of(own, node) }
     };

@@ -71,7 +71,7 @@ async fn start(dir: &Path) -> Harness {
         ..options
     });
     host.open_all(&recovery).await.expect("the host opens");
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let group = host.create(ReplicaId(1), initial).await.expect("a new replica");
     group.initialize(BTreeMap::from([(1, NodeId(1))])).await.expect("the only replica");
     let until = Instant::now() + Duration::from_secs(20);

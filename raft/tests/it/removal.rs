@@ -180,7 +180,7 @@ impl Harness {
     }
 
     async fn create(&self, shard: u64, replica: u64) -> Arc<Group> {
-        let initial = Descriptor { shard, arc: Some((0, 0)), epoch: 1 };
+        let initial = Descriptor { shard, ring: 0, arc: Some((0, 0)), epoch: 1 };
         let created = timeout(SOON, self.host.create(ReplicaId(replica), initial)).await;
         created.expect("does not block").expect("a new replica")
     }
@@ -302,7 +302,7 @@ async fn removal_waits_for_a_snapshot_installation() {
     let (node, learner) = (NodeId(4), ReplicaId(14));
     cluster.add(node).await;
     let host = cluster.nodes[&node].host.clone();
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
     drop(host.create(learner, initial).await.expect("a new replica"));
     let disk = cluster.disks[&node].clone();
     let gate = Arc::new((Mutex::new(false), Condvar::new()));
@@ -359,7 +359,7 @@ async fn unknown_store_is_kept_after_lossy_log_recovery() {
     let harness = Harness::on(disk.clone(), "/log2", true).await;
     assert!(harness.disk.exists(&dir(11)), "the replica was deleted as never used");
     assert_eq!(harness.host.condition(ReplicaId(11)), ReplicaCondition::Damaged);
-    let initial = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let again = timeout(SOON, harness.host.create(ReplicaId(11), initial)).await;
     assert!(again.expect("does not block").is_err(), "the replica would lose its vote");
     harness.create_free(1, 12).await;

@@ -60,7 +60,10 @@ async fn writes_during_a_split_apply_once() {
     };
     let (count, split) = tokio::join!(counting, splitting);
     let split = split.expect("no node crashed");
-    assert_eq!(split.parent, Descriptor { shard: 1, arc: Some((0, AT)), epoch: split.child.epoch });
+    assert_eq!(
+        split.parent,
+        Descriptor { shard: 1, ring: 0, arc: Some((0, AT)), epoch: split.child.epoch }
+    );
     assert_eq!(split.child.arc, Some((AT, 0)));
     ring.check(0..40).await;
     let holders: BTreeSet<_> = {

@@ -101,7 +101,7 @@ async fn stored(group: &Group) -> Vec<String> {
 async fn split_and_restart(engines: impl Fn() -> Arc<dyn Engines>, ahead: bool, survives: bool) {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = start(dir.path(), engines(), 1).await;
-    let initial = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let group = node.host.create(ReplicaId(11), initial).await.expect("a new replica");
     group.initialize(BTreeMap::from([(11, NodeId(1))])).await.expect("a new group");
     drop(group);

@@ -41,7 +41,7 @@ pub(crate) async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
 
 /// Plans the rebuild of a survivor, as of now.
 pub(crate) fn rebuild_of(survivor: ReplicaId, node: NodeId) -> Rebuild {
-    let descriptor = Descriptor { shard: REBUILT.0, arc: Some((0, 0)), epoch: 1_000 };
+    let descriptor = Descriptor { shard: REBUILT.0, ring: 0, arc: Some((0, 0)), epoch: 1_000 };
     let lost_until_ms = WallClock.now_ms();
     let (survivor, rules) = (Some(survivor), EntityRules::default());
     let (intact, replica) = (Vec::new(), ReplicaId(2_000));
@@ -104,7 +104,7 @@ async fn both_halves_of_a_logged_split_come_from_one_survivor() {
     assert_eq!(survey.splits_at, [at], "it has logged the split, and not applied it");
     host.quarantine(&[survivor], "a recovery replaces its group").await;
     for (id, arc) in [(1_000, (0, at)), (1_001, (at, 0))] {
-        let descriptor = Descriptor { shard: id, arc: Some(arc), epoch: 1_000 };
+        let descriptor = Descriptor { shard: id, ring: 0, arc: Some(arc), epoch: 1_000 };
         let whole = rebuild_of(survivor, NodeId(survivor.0));
         let half = Rebuild { replica: ReplicaId(id), descriptor, ..whole };
         host.rebuild(half).await.expect("the survivor holds both halves");
@@ -121,7 +121,7 @@ async fn both_halves_of_a_logged_split_come_from_one_survivor() {
 async fn rebuild_can_be_repeated_after_a_power_loss_at_any_step() {
     let (disk, survivor, node) = (FaultyFs::new(1), ReplicaId(1), NodeId(1));
     let host = boot(&disk, &[]).await;
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let group = host.create(survivor, initial).await.expect("a new replica");
     group.initialize(BTreeMap::from([(survivor.0, node)])).await.expect("a new group");
     until("the group starts", || group.leads() && group.descriptor().is_some()).await;

@@ -143,7 +143,7 @@ impl World {
         let shards = vec![Shard { state: store.state(), store }];
         let (results, reference, expired) = Default::default();
         let mut world = World { shards, now_ms: START_MS, counter: 1, results, reference, expired };
-        let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+        let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
         world.entry(0, Command::InitDescriptor(descriptor), 0, None);
         world.entry(0, Command::StartLog, 0, None);
         world

@@ -28,7 +28,7 @@ pub(crate) async fn start_replica(
 ) -> (Arc<Host>, Arc<Group>) {
     let (host, recovery) = new_host(FaultyFs::new(node.0), exec, transport);
     host.open_all(&recovery).await.expect("the host opens");
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let initial = Descriptor { shard: SHARD.0, ring: 0, arc: Some((0, 0)), epoch: 1 };
     let group = host.create(ReplicaId(node.0), initial).await.expect("a new replica");
     (host, group)
 }

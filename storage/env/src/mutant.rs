@@ -289,6 +289,18 @@ mutants! {
     SkipsSurvivorTail = "skips-survivor-tail",
     /// A restore repeats a failed load at a new version.
     RetryTakesNewVersion = "retry-takes-new-version",
+    /// A node serves a key from a local replica of another ring whose arc has its position.
+    ServesOtherRing = "serves-other-ring",
+    /// A batch may write to several rings.
+    AdmitsCrossRing = "admits-cross-ring",
+    /// A controller outside a ring writes the changes of its deltas itself.
+    InlinesForeignDelta = "inlines-foreign-delta",
+    /// A node outside a ring records its keys in the audit log.
+    AuditsForeignKey = "audits-foreign-key",
+    /// A recovery takes the shards of all rings for rivals of those that it rebuilds.
+    RecoversAcrossRings = "recovers-across-rings",
+    /// The planner places a ring's replicas by the layout of `default`.
+    PlansByDefaultLayout = "plans-by-default-layout",
 }
 
 impl Mutant {

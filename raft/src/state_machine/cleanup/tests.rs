@@ -76,7 +76,7 @@ impl Halves {
         for (store, arc) in [parent, halves.store(1)].into_iter().zip(ARCS) {
             // All versions have left the history.
             let mut group = GroupState { clock: 1 << 50, ceiling: 1 << 50, ..Default::default() };
-            group.descriptor = Some(Descriptor { shard: 1, arc: Some(arc), epoch: 4 });
+            group.descriptor = Some(Descriptor { shard: 1, ring: 0, arc: Some(arc), epoch: 4 });
             group.lineage.add_rules(&rules());
             group.history.end_entry(group.clock);
             let mut batch = store.indexed_batch();

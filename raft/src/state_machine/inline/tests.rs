@@ -43,7 +43,7 @@ fn put(bytes: usize) -> Change {
 fn shard(engines: &dyn Engines, dir: &str) -> AppliedState {
     let store = ReplicaState::open(engines, Path::new(dir), OpenState { create: true });
     let state = AppliedState::open(store.expect("a healthy disk")).expect("a new store");
-    let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
     state.apply_batch(&[entry(1, Command::InitDescriptor(descriptor))]).expect("a healthy disk");
     state
 }
