@@ -389,7 +389,7 @@ mod tests {
         for (voters, is_safe) in [([1, 2, 3, 5], false), ([1, 6, 3, 5], true)] {
             let mut map = map_with(&voters);
             map.nodes[5].region = "d".to_owned();
-            set(&mut map, resolve(&[], &options("a,b,d", Survive::Region, 3)).unwrap());
+            set(&mut map, 0, resolve(&[], &options("a,b,d", Survive::Region, 3)).unwrap());
             assert_eq!(check_move(&map, 1, 5, 0).is_ok(), is_safe, "{voters:?}");
         }
     }
@@ -398,12 +398,12 @@ mod tests {
     fn a_voter_leaves_its_region_only_towards_the_layout() {
         let mut map = map_with(&[1, 2, 3]);
         assert!(check_move(&map, 1, 1, 4).is_ok() && check_move(&map, 1, 1, 5).is_err());
-        set(&mut map, resolve(&[], &options("a,b,c", Survive::Region, 3)).unwrap());
+        set(&mut map, 0, resolve(&[], &options("a,b,c", Survive::Region, 3)).unwrap());
         assert!(check_move(&map, 1, 1, 5).is_ok() && check_move(&map, 1, 3, 4).is_ok());
         assert!(check_move(&map, 1, 3, 5).is_err() && check_move(&map, 1, 0, 4).is_err());
         let mut map = map_with(&[1, 3, 5]);
         map.nodes[5].region = "d".to_owned();
-        set(&mut map, resolve(&[], &options("a,b,d", Survive::Region, 5)).unwrap());
+        set(&mut map, 0, resolve(&[], &options("a,b,d", Survive::Region, 5)).unwrap());
         assert!(check_move(&map, 1, 5, 2).unwrap_err().contains("majority"));
         assert!(check_move(&map, 1, 0, 2).is_ok() && check_move(&map, 1, 5, 6).is_ok());
     }

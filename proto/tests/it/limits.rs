@@ -306,6 +306,7 @@ fn the_largest_map_fits_into_a_message() {
         leader_node: MOST,
         leader_term: MOST,
         forming: true,
+        ring: MOST,
     };
     let address = "a".repeat(100);
     let node = v1::Node {
@@ -330,6 +331,7 @@ fn the_largest_map_fits_into_a_message() {
         retries_from_ms: MOST,
         readable_from: MOST,
         change_log_off: true,
+        ring: MOST,
     };
     let rule = v1::ReadReplicas { zone: "z".repeat(100), learners: u32::MAX };
     let map = v1::ShardMap {

@@ -3,7 +3,7 @@
 use coracle_proto::reason::{Reason, metadata};
 use coracle_proto::ring::{Position, TilingError, equal_arcs};
 use coracle_proto::shard_map::*;
-use coracle_proto::{entity::EntityRule, v1};
+use coracle_proto::{entity::EntityRule, layout, rings, v1};
 use proptest::prelude::*;
 
 fn replica(id: u64, node: u64) -> v1::Replica {
@@ -21,6 +21,7 @@ fn shard(id: u64, start: u64, end: u64) -> v1::Shard {
         leader_node: 0,
         leader_term: 0,
         forming: id == 2,
+        ring: 0,
     }
 }
 
@@ -35,6 +36,7 @@ fn keyspace(id: u32, name: &str, rule: EntityRule) -> v1::Keyspace {
         retries_from_ms: 77,
         readable_from: 88,
         change_log_off: id == 2,
+        ring: 0,
     }
 }
 
@@ -84,10 +86,10 @@ fn checked(map: &v1::ShardMap) -> ShardMap {
 #[test]
 fn keys_are_located() {
     let map = checked(&map(16));
-    assert_eq!(map.locate(Position(0)).id, ShardId(1));
-    assert_eq!(map.locate(Position(u64::MAX)).id, ShardId(16));
-    assert_eq!(map.locate(Position(0x1000_0000_0000_0000)).id, ShardId(2));
-    assert_eq!(map.locate(Position(0x0fff_ffff_ffff_ffff)).id, ShardId(1));
+    assert_eq!(map.default_ring().locate(Position(0)).id, ShardId(1));
+    assert_eq!(map.default_ring().locate(Position(u64::MAX)).id, ShardId(16));
+    assert_eq!(map.default_ring().locate(Position(0x1000_0000_0000_0000)).id, ShardId(2));
+    assert_eq!(map.default_ring().locate(Position(0x0fff_ffff_ffff_ffff)).id, ShardId(1));
 
     // The README's vector for this seed, keyspace and entity: af5a….
     let default = map.keyspace("").expect("the default keyspace");
@@ -110,9 +112,9 @@ fn parts_are_found() {
     assert_eq!(map.keyspace("default").expect("name").id, DEFAULT_KEYSPACE);
     assert_eq!(map.keyspace_by_id(KeyspaceId(2)).expect("id").name, "users");
     assert_eq!(map.keyspace("nope"), None);
-    assert_eq!((map.shards().len(), map.all_shards().count()), (4, 5));
-    assert_eq!(map.shards()[0].voters().count(), 3);
-    assert_eq!(map.shards()[0].replica_on(NodeId(2)).expect("there").id, ReplicaId(5));
+    assert_eq!((map.data_shards().len(), map.all_shards().count()), (4, 5));
+    assert_eq!(map.data_shards()[0].voters().count(), 3);
+    assert_eq!(map.data_shards()[0].replica_on(NodeId(2)).expect("there").id, ReplicaId(5));
 }
 
 #[test]
@@ -246,7 +248,7 @@ fn old_client_skips_unknown_parts() {
     let read = ShardMap::for_client(&newer).expect("a map");
     assert!(read.keyspace("users").is_none() && read.is_newer("users") && read.is_newer("Über"));
     assert!(read.keyspace("orders").is_some() && !read.is_newer("orders"));
-    let [first, second] = &read.shards()[..2] else { panic!("four shards") };
+    let [first, second] = &read.data_shards()[..2] else { panic!("four shards") };
     assert_eq!((first.replicas.len(), first.voters().count()), (3, 2));
     assert_eq!((second.voters().count(), second.leader), (0, Some(NodeId(1))), "hint is kept");
     // A map that is invalid in every version is still rejected.
@@ -306,7 +308,7 @@ fn merging_keeps_the_newer_map_and_the_newer_leaders() {
 
     for (mut into, other, changes) in [(old.clone(), new.clone(), true), (new, old.clone(), true)] {
         assert_eq!(into.merge(other.clone()), Ok(changes));
-        assert_eq!((into.epoch(), into.shards().len()), (Epoch(6), 4));
+        assert_eq!((into.epoch(), into.data_shards().len()), (Epoch(6), 4));
         assert_eq!(into.shard(ShardId(1)).expect("there").leader, Some(NodeId(1)));
         assert_eq!(into.shard(ShardId(3)).expect("there").leader, Some(NodeId(3)));
         assert_eq!(into.server_time_ms(), 99);
@@ -358,8 +360,8 @@ proptest! {
         let map = checked(&given);
         let edges = starts.iter().flat_map(|start| [*start, start.wrapping_sub(1)]);
         for probe in probes.into_iter().chain(edges).map(Position) {
-            prop_assert!(map.locate(probe).contains(probe));
-            let holding = map.all_shards().filter(|shard| shard.contains(probe)).count();
+            prop_assert!(map.default_ring().locate(probe).contains(DEFAULT_RING_ID, probe));
+            let holding = map.all_shards().filter(|shard| shard.contains(DEFAULT_RING_ID, probe)).count();
             prop_assert_eq!(holding, 1);
         }
         prop_assert_eq!(map.to_proto(), given);
@@ -384,7 +386,7 @@ proptest! {
         });
         let given = v1::ShardMap { shards: shards.collect(), ..map(1) };
         if let Ok(map) = ShardMap::from_proto(&given) {
-            prop_assert!(map.locate(Position(probe)).contains(Position(probe)));
+            prop_assert!(map.default_ring().locate(Position(probe)).contains(DEFAULT_RING_ID, Position(probe)));
         }
     }
 }
@@ -393,4 +395,100 @@ proptest! {
 fn map_of_the_first_release_is_at_the_first_version() {
     assert_eq!(checked(&map(1)).active_version(), 7);
     assert_eq!(checked(&v1::ShardMap { active_version: 0, ..map(1) }).active_version(), 1);
+}
+
+/// Returns a map with four shards in `default` at fra, and two in the ring `us` at iad.
+fn two_rings() -> v1::ShardMap {
+    let mut wire = map(4);
+    let home = |region: &str| {
+        vec![v1::RegionReplicas { region: region.to_owned(), voters: 3, read_replicas: 0 }]
+    };
+    wire.nodes.iter_mut().for_each(|node| node.region = "fra".to_owned());
+    wire.nodes.extend((4..=6).map(|id| v1::Node {
+        id,
+        region: "iad".into(),
+        ..Default::default()
+    }));
+    layout::set(&mut wire, rings::DEFAULT, home("fra"));
+    wire.rings.push(v1::Ring {
+        id: 7,
+        name: "us".into(),
+        regions: home("iad"),
+        ..Default::default()
+    });
+    for (arc, id) in equal_arcs(2).into_iter().zip(7..) {
+        let mut abroad = v1::Shard { ring: 7, ..shard(id, arc.start().0, arc.end()) };
+        abroad.replicas.iter_mut().for_each(|replica| replica.node += 3);
+        wire.shards.push(abroad);
+    }
+    wire.keyspaces.push(v1::Keyspace { ring: 7, ..keyspace(3, "queues-us", EntityRule::Whole) });
+    wire
+}
+
+#[test]
+fn key_is_located_in_the_ring_of_its_keyspace() {
+    let map = checked(&two_rings());
+    let (users, queues) = (map.keyspace("users").unwrap(), map.keyspace("queues-us").unwrap());
+    for key in 0..=u8::MAX {
+        assert_eq!(map.locate_key(users, &[key]).ring, DEFAULT_RING_ID);
+        assert_eq!(map.locate_key(queues, &[key]).ring, RingId(7));
+    }
+    let us = map.ring_named("us").unwrap();
+    assert_eq!((us.queues(), map.default_ring().queues()), (Some(queues), None));
+    assert_eq!(us.nodes().map(|node| node.id.0).collect::<Vec<_>>(), [4, 5, 6]);
+    assert_eq!(map.ring(RingId(8)).locate(Position(0)).id, META_SHARD);
+    assert_eq!(map.to_proto(), two_rings());
+}
+
+#[test]
+fn each_ring_must_be_tiled_and_known() {
+    let changes: [fn(&mut v1::ShardMap); 6] = [
+        |map| drop(map.shards.pop()),
+        |map| drop(map.rings.pop()),
+        |map| map.keyspaces[3].ring = 8,
+        |map| map.keyspaces[1].ring = 7,
+        |map| map.shards[0].ring = 7,
+        |map| map.rings[1].name = "default".to_owned(),
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut wire = two_rings();
+        change(&mut wire);
+        assert!(ShardMap::from_proto(&wire).is_err(), "change {number}");
+    }
+}
+
+#[test]
+fn loss_concerns_only_the_keyspaces_of_its_ring() {
+    let mut wire = two_rings();
+    wire.losses = Some(v1::Losses { lost_before: 500, ..Default::default() });
+    wire.rings[1].lost_before = 900;
+    let map = checked(&wire);
+    let lost_before = |name| map.keyspace(name).unwrap().lost_before;
+    assert_eq!((lost_before("users"), lost_before("queues-us")), (500, 900));
+}
+
+#[test]
+fn caller_that_knows_no_rings_gets_only_default() {
+    let mut wire = two_rings();
+    rings::keep_default(&mut wire);
+    let map = checked(&wire);
+    assert!(!map.has_rings() && map.keyspace("queues-us").is_none());
+    assert_eq!((map.data_shards().len(), map.nodes().count()), (4, 3));
+}
+
+#[test]
+fn delta_adds_changes_and_removes_a_ring_without_touching_another() {
+    let (mut alone, mut moved) = (two_rings(), two_rings());
+    rings::keep_default(&mut alone);
+    moved.shards[5].epoch += 1;
+    let mut sender = MarkedMap::new(checked(&alone).into());
+    let mut receiver = checked(&alone);
+    for (mut wire, epoch) in [two_rings(), moved, alone].into_iter().zip(6..) {
+        wire.epoch = epoch;
+        sender = sender.next(checked(&wire).into());
+        let delta = sender.since_epoch(epoch - 1).unwrap();
+        assert!(delta.changed.as_ref().unwrap().shards.iter().all(|shard| shard.ring == 7));
+        receiver = receiver.apply(&delta).unwrap().unwrap();
+        assert_eq!(receiver.to_proto(), wire);
+    }
 }

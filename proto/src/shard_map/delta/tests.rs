@@ -56,7 +56,8 @@ impl Records {
         let voter = |node: u64| v1::Replica { id: self.id(), node, role, ..Default::default() };
         let replicas = (1..=3).map(voter).collect();
         let (id, leader_node, leader_term) = (self.id(), 1, 1);
-        v1::Shard { id, start, end, epoch: 1, replicas, leader_node, leader_term, forming: false }
+        let (epoch, forming, ring) = (1, false, 0);
+        v1::Shard { id, start, end, epoch, replicas, leader_node, leader_term, forming, ring }
     }
 
     fn elect(&mut self, at: usize) {
