@@ -1,9 +1,10 @@
-//! Checks whether the cluster's disks and processors would suffice without any one node.
+//! Checks whether each ring's disks and processors would suffice without any one node.
 
 use coracle_proto::v1::{NodeState, NodeStatusResponse};
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
+use super::ring_view::RingView;
 use super::text::percent;
 use super::view::View;
 
@@ -26,20 +27,30 @@ struct Usage {
     inherited: u128,
 }
 
-/// Adds `capacity_low`, if all active nodes have reported.
+/// Adds `capacity_low` for each ring whose active nodes have all reported. The first of the rings on
+/// the same nodes speaks for all.
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
-    let active = view.members_in(NodeState::Active);
-    let reports: Option<Vec<_>> = active.map(|node| Some((node, view.status(node)?))).collect();
-    let Some(reports) = reports else { return };
+    let mut short = Vec::new();
+    for ring in view.rings.values() {
+        if let Some(draft) = shortage(view, ring).filter(|_| !short.contains(&&ring.nodes)) {
+            short.push(&ring.nodes);
+            findings.add(draft);
+        }
+    }
+}
+
+fn shortage(view: &View<'_>, ring: &RingView<'_>) -> Option<Draft> {
+    let active = view.members_in(NodeState::Active).filter(|node| ring.nodes.contains(node));
+    let reports: Vec<_> =
+        active.map(|node| Some((node, view.status(node)?))).collect::<Option<_>>()?;
     // If every node holds every shard, a lost node's replicas have nowhere to go.
-    let replicas_move = reports.len() > view.voters_max;
+    let replicas_move = reports.len() > ring.voters_max;
     let shortages = [disks(view, &reports, replicas_move), processors(&reports, replicas_move)];
     let shortages: Vec<String> = shortages.into_iter().flatten().collect();
-    if !shortages.is_empty() {
-        let advice = "start another node with --join, or give the nodes more of what is short";
-        findings
-            .add(Draft::new(Problem::CapacityLow, CLUSTER, shortages.join("; ")).advice(advice));
-    }
+    (!shortages.is_empty()).then(|| {
+        Draft::new(Problem::CapacityLow, CLUSTER, ring.label(shortages.join("; ")))
+            .advice("start another node with --join, or give the nodes more of what is short")
+    })
 }
 
 fn disks(

@@ -173,6 +173,12 @@ impl Draft {
         self
     }
 
+    /// Puts a problem of the whole cluster before its usual causes.
+    pub(super) fn caused_by(mut self, problem: Problem) -> Draft {
+        self.causes.insert(0, problem);
+        self.suspect([CLUSTER])
+    }
+
     /// Rules out usual causes of its problem that cannot explain this evidence.
     pub(super) fn not_caused_by(mut self, problems: &[Problem]) -> Draft {
         self.causes.retain(|cause| !problems.contains(cause));

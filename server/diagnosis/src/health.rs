@@ -22,7 +22,8 @@ use super::view::{Presence, ShardView, View};
 const SEE_DOCTOR: &str = "if this lasts, coracle doctor shows the cause and its remedy";
 
 /// The problems that make a cluster unhealthy without making a node sick.
-const DEGRADING: [Problem; 7] = [
+const DEGRADING: [Problem; 8] = [
+    Problem::ControllerUnreachable,
     Problem::NodeDown,
     Problem::Isolated,
     Problem::QuorumLost,
@@ -121,7 +122,7 @@ pub struct Health {
     /// Nodes in the shard map that are unreachable.
     pub silent_nodes: Vec<u64>,
     /// Pairs of reachable nodes that share a shard, but have no contact. Nodes that are isolated or
-    /// restarting are left out.
+    /// restarting are left out. With several rings, the controller also needs a link to each node.
     pub broken_links: BTreeSet<(u64, u64)>,
     /// Damaged replicas, as reported by their nodes.
     pub recovering: Vec<String>,
@@ -138,7 +139,16 @@ pub struct Health {
 impl Health {
     /// Evaluates the snapshot of a client that asked all nodes.
     pub fn of(snapshot: &Snapshot) -> Health {
-        let mut health = Health::of_view(&View::new(snapshot));
+        Health::with_remedies(snapshot, None)
+    }
+
+    /// Does the same for one ring's shards and nodes. The meta group belongs to `default`.
+    pub fn of_ring(snapshot: &Snapshot, ring: u64) -> Health {
+        Health::with_remedies(snapshot, Some(ring))
+    }
+
+    fn with_remedies(snapshot: &Snapshot, only: Option<u64>) -> Health {
+        let mut health = Health::of_view(&View::new(snapshot), only);
         if !health.is_healthy() {
             health.add_remedies(diagnose(snapshot).findings());
         }
@@ -165,28 +175,41 @@ impl Health {
         }
     }
 
-    pub(super) fn of_view(view: &View<'_>) -> Health {
-        let shards = || view.snapshot.map.iter().flat_map(|map| &map.shards);
-        let all_replicas = shards().flat_map(|shard| &shard.replicas);
-        let damage = view.reports().flat_map(|(node, status)| {
+    pub(super) fn of_view(view: &View<'_>, only: Option<u64>) -> Health {
+        // The only ring has all shards and nodes.
+        let only = only.filter(|_| view.has_rings());
+        let listed = view.snapshot.map.iter().flat_map(|map| &map.shards);
+        let listed = listed.filter(|shard| only.is_none_or(|ring| shard.ring == ring));
+        let shards: Vec<&ShardView<'_>> = listed.filter_map(|it| view.shards.get(&it.id)).collect();
+        let all_replicas = || shards.iter().flat_map(|shard| shard.replicas);
+        let hosts: BTreeSet<u64> = all_replicas().map(|replica| replica.node).collect();
+        let counts = |node: &u64| only.is_none() || hosts.contains(node);
+        let damage = view.reports().filter(|(node, _)| counts(node)).flat_map(|(node, status)| {
             replicas::damage_reports(status).map(move |text| format!("n{node}: {text}"))
         });
-        let members = view.members.keys().copied();
-        let voters_expected = view.voters_expected();
+        let members = view.members.keys().copied().filter(counts);
+        let is_own = |id: &u64| {
+            only.is_none_or(|ring| view.shards.get(id).is_some_and(|shard| shard.ring == ring))
+        };
         let mut health = Health {
-            refusing_writes: replicas::refusing_writes(view).into_keys().collect(),
-            sick_nodes: sick_nodes(view),
+            refusing_writes: replicas::refusing_writes(view).into_keys().filter(is_own).collect(),
+            sick_nodes: sick_nodes(view).into_iter().filter(|it| counts(&it.node)).collect(),
             silent_nodes: members.filter(|node| view.status(*node).is_none()).collect(),
             recovering: damage.collect(),
-            draining_nodes: view.members_in(NodeState::Draining).collect(),
-            decommissioning_nodes: view.members_in(NodeState::Decommissioning).collect(),
-            joining_replicas: all_replicas.filter(|it| it.joining || it.becomes_voter).count(),
+            draining_nodes: view.members_in(NodeState::Draining).filter(counts).collect(),
+            decommissioning_nodes: view
+                .members_in(NodeState::Decommissioning)
+                .filter(counts)
+                .collect(),
+            joining_replicas: all_replicas().filter(|it| it.joining || it.becomes_voter).count(),
             ..Health::default()
         };
-        for shard in shards().filter_map(|shard| view.shards.get(&shard.id)) {
+        for shard in &shards {
+            let voters_expected = view.rings.get(&shard.ring).map_or(0, |it| it.voters_expected);
             health.add_shard(view, shard, voters_expected);
         }
-        health.add_tolerance(view);
+        health.add_tolerance(view, &shards);
+        health.broken_links.retain(|(one, other)| counts(one) && counts(other));
         health
     }
 
@@ -207,7 +230,7 @@ impl Health {
     }
 
     /// Adds what the weakest shard survives, and the broken links that bear on it.
-    fn add_tolerance(&mut self, view: &View<'_>) {
+    fn add_tolerance(&mut self, view: &View<'_>, shards: &[&ShardView<'_>]) {
         let blocked = self.sick_nodes.iter().filter(|sick| !sick.can_write());
         let blocked: BTreeSet<u64> = blocked.map(|sick| sick.node).collect();
         let cut = reach::cut_links(view);
@@ -226,16 +249,18 @@ impl Health {
         };
         // A shard that takes no write now takes none after a failure either.
         if self.is_available() && self.refusing_writes.is_empty() {
-            let all = view.shards.values().filter_map(of_shard).reduce(Survival::and);
+            let all = shards.iter().copied().filter_map(of_shard).reduce(Survival::and);
             let Survival { nodes, zone, region } = all.unwrap_or_default();
             (self.nodes_to_lose, self.zone_to_lose, self.region_to_lose) = (nodes, zone, region);
         }
         let is_sound = |node: u64| !blocked.contains(&node) && !view.is_restarting(node);
+        let controller = view.shards.get(&0).and_then(|it| it.leader).filter(|_| view.has_rings());
         let is_needed = |(one, other): &(u64, u64)| {
             let mut shards = view.shards_on(*one).iter().filter_map(|id| view.shards.get(id));
             is_sound(*one)
                 && is_sound(*other)
-                && shards.any(|it| it.voters.contains(one) && it.voters.contains(other))
+                && (controller.is_some_and(|node| node == *one || node == *other)
+                    || shards.any(|it| it.voters.contains(one) && it.voters.contains(other)))
         };
         self.broken_links = cut.iter().copied().filter(is_needed).collect();
     }

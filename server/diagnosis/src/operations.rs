@@ -9,8 +9,9 @@ use coracle_proto::v1::{
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
+use super::ring_view::has_left;
 use super::text::span;
-use super::view::{View, has_left};
+use super::view::View;
 
 /// Age from which a blocked operation is stuck. The controller retries several times meanwhile.
 const STUCK_MS: u64 = 20_000;

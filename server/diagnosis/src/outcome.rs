@@ -75,6 +75,7 @@ fn find(view: &View<'_>) -> Findings {
     capacity::find(view, &mut findings);
     zones::find(view, &mut findings);
     super::region_problems::find(view, &mut findings);
+    super::ring_problems::find(view, &mut findings);
     settings::find(view, &mut findings);
     encryption::find(view, &mut findings);
     operations::find(view, &mut findings);

@@ -114,6 +114,10 @@ problems! {
         "The cluster has several zones, but shards would lose their quorum with one of them."
     RegionDown "region_down" Critical 3
         "No node of a region that holds replicas answers."
+    ControllerUnreachable "controller_unreachable" Warning 5
+        "A ring serves without the controller, and so has no backups, repairs, splits or scaling."
+    ReplicaAbroad "replica_abroad" Warning 10
+        "A ring has replicas in a region that its layout does not name."
     LayoutUnmet "layout_unmet" Warning 30
         "Shards lack the voters that the ring's layout asks for in each region."
     LeadersAway "leaders_away" Warning 15
@@ -156,6 +160,8 @@ problems! {
         "The deltas of a continuous backup lack more than the last minute."
     BackupGap "backup_gap" Warning 5
         "A continuous backup lacks changes of a keyspace until its next base is complete."
+    RingWithoutBackup "ring_without_backup" Warning 30
+        "A ring has keyspaces but no backup, although another ring has one."
     StandbyBehind "standby_behind" Warning 1
         "A standby lacks more than the last minute of its primary's writes."
     RestorePaused "restore_paused" Warning 10
@@ -185,10 +191,11 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting or data to delete, which says nothing
-    /// against a restart.
+    /// Returns whether an application has work waiting, data to delete or a backup to create, which
+    /// says nothing against a restart.
     pub fn is_backlog(self) -> bool {
-        matches!(self, Problem::QueueLate | Problem::SubscriptionStalled | Problem::QuotaExceeded)
+        use Problem::{QueueLate, QuotaExceeded, RingWithoutBackup, SubscriptionStalled};
+        matches!(self, QueueLate | SubscriptionStalled | QuotaExceeded | RingWithoutBackup)
     }
 
     /// Returns the problem with this name; `None` if this version does not know it.

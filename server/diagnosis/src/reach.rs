@@ -9,6 +9,7 @@ use super::claim::ClaimAdvice;
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
 use super::remedy;
+use super::ring_view::RingView;
 use super::text::{count, node_list, span};
 use super::view::{CONTACT_MS, DOWN_MS, Presence, View, is_in_contact, share_address};
 
@@ -44,7 +45,7 @@ pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
         return Some(draft);
     }
     let node = view.snapshot.observer?;
-    let hosts: BTreeSet<u64> = view.hosts().chain([node]).collect();
+    let hosts = view.fellows(node);
     let is_majority = |nodes: usize| nodes * 2 > hosts.len();
     let answered = hosts.iter().filter(|host| view.status(**host).is_some()).count();
     let is_silent = |host: &u64| match view.presence(*host) {
@@ -64,18 +65,32 @@ pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
     Some(match view.reported(node, Problem::OldCopy) {
         Some(copy) => remedy::for_node(view, Problem::OldCopy, node, &copy.detail),
         None if is_majority(heard) => remedy::for_node(view, Problem::Isolated, node, &evidence),
-        None => Draft::new(Problem::Isolated, node, &evidence).advice(format!(
-            "start nodes that are down, or repair the network between n{node} and them. {}",
-            recovery_advice(view, is_silent)
-        )),
+        None => {
+            let own = view.own_rings(node);
+            let lacks_quorum = |ring: &&&RingView<'_>| !has_quorums(view, ring);
+            let ring = own.iter().find(lacks_quorum).or(own.first())?;
+            Draft::new(Problem::Isolated, node, &evidence).advice(format!(
+                "start nodes that are down, or repair the network between n{node} and them. {}",
+                recovery_advice(view, ring, is_silent)
+            ))
+        }
     })
 }
 
 /// Names the last resort for a lost quorum. It loses data, so it is never a finding's command.
-fn recovery_advice(view: &View<'_>, is_lost: impl Fn(&u64) -> bool) -> String {
-    let lost = view.members.keys().filter(|node| is_lost(node));
+fn recovery_advice(view: &View<'_>, ring: &RingView<'_>, is_lost: impl Fn(&u64) -> bool) -> String {
+    let lost = ring.nodes.iter().filter(|node| view.members.contains_key(node) && is_lost(node));
+    format!("Only if the data is lost: {}", recover_command(ring, lost.copied()))
+}
+
+/// Writes the command that shows what a recovery of a ring would do.
+pub(super) fn recover_command(ring: &RingView<'_>, lost: impl Iterator<Item = u64>) -> String {
     let names: Vec<String> = lost.map(|node| format!("n{node}")).collect();
-    format!("Only if the data is lost: coracle recover --lost {} --dry-run", names.join(","))
+    format!("coracle recover{} --lost {} --dry-run", ring.flag(), names.join(","))
+}
+
+fn has_quorums(view: &View<'_>, ring: &RingView<'_>) -> bool {
+    view.shards_of(ring).all(|shard| view.has_quorum(shard))
 }
 
 fn not_initialized(view: &View<'_>) -> Option<Draft> {
@@ -99,10 +114,19 @@ fn not_initialized(view: &View<'_>) -> Option<Draft> {
 
 /// Adds the findings about absent nodes and the network.
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
-    let can_replace = view.shards.values().all(|shard| view.has_quorum(shard));
+    let stopped: Vec<&RingView<'_>> =
+        view.rings.values().filter(|ring| !has_quorums(view, ring)).collect();
+    let silent = view.silent_rings();
     for node in view.members.keys().copied() {
         match view.presence(node) {
-            Presence::Down => findings.add(down(view, node, can_replace)),
+            Presence::Down if silent.iter().any(|ring| ring.nodes.contains(&node)) => {
+                let advice = format!("start n{node}, or repair the network to its region");
+                findings.add(down(view, node).advice(advice).caused_by(Problem::RegionDown));
+            }
+            Presence::Down => {
+                let stopped = stopped.iter().find(|ring| ring.nodes.contains(&node));
+                findings.add(with_remedy(view, down(view, node), node, stopped.copied()));
+            }
             Presence::Unresponsive => findings.add(unresponsive(view, node)),
             Presence::Reported | Presence::Unknown => {}
         }
@@ -148,7 +172,7 @@ fn successor(view: &View<'_>, node: u64) -> Option<u64> {
     later.find(|(_, new)| share_address(old, new) && is_new(new.id)).map(|(id, _)| *id)
 }
 
-fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
+fn down(view: &View<'_>, node: u64) -> Draft {
     let contact = view.contact(node);
     let silent_ms = contact.silent_ms();
     let evidence = match contact.heard_ms.map(span) {
@@ -156,16 +180,21 @@ fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
         Some(silence) => format!("does not answer, and was last heard {silence} ago"),
         None => "does not answer, and no running node has heard it".to_owned(),
     };
-    let successor = successor(view, node);
-    let replaced = successor.map(|new| format!("; the new node n{new} has its address"));
+    let replaced =
+        successor(view, node).map(|new| format!("; the new node n{new} has its address"));
     let why = replaced
         .unwrap_or_else(|| dial_errors(view, |_, to| to == node && !contact.announced_stop));
-    let draft = Draft::new(Problem::NodeDown, node, evidence + &why)
+    Draft::new(Problem::NodeDown, node, evidence + &why)
         .shards(view.shards_on(node))
-        .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS });
+        .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS })
+}
+
+/// Adds the remedy for a node that is down. `stopped` is a ring of the node that lacks a quorum.
+fn with_remedy(view: &View<'_>, draft: Draft, node: u64, stopped: Option<&RingView<'_>>) -> Draft {
+    let (silent_ms, successor) = (view.contact(node).silent_ms(), successor(view, node));
     let start = format!("start n{node} with its data directory, or repair its network");
-    if !can_replace {
-        let recovery = recovery_advice(view, |node| view.is_down(*node));
+    if let Some(ring) = stopped {
+        let recovery = recovery_advice(view, ring, |node| view.is_down(*node));
         draft.advice(format!(
             "{start}: it may hold the only copy of acknowledged writes. {recovery}"
         ))
@@ -241,7 +270,7 @@ pub(super) fn cut_links(view: &View<'_>) -> BTreeSet<(u64, u64)> {
 }
 
 /// Returns the reporting nodes that are cut off from most others, in either direction, each with
-/// those others.
+/// those others. With several rings, only a node's fellows count.
 pub(super) fn cut_off(view: &View<'_>) -> BTreeMap<u64, Vec<u64>> {
     let reports: BTreeSet<u64> = view.reports().map(|(node, _)| node).collect();
     let mut broken: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
@@ -251,14 +280,18 @@ pub(super) fn cut_off(view: &View<'_>) -> BTreeMap<u64, Vec<u64>> {
             broken.entry(other).or_default().push(one);
         }
     }
-    broken.retain(|_, others| others.len() * 2 >= reports.len());
+    broken.retain(|node, others| {
+        if !view.has_rings() {
+            return others.len() * 2 >= reports.len();
+        }
+        let fellows = view.fellows(*node);
+        others.retain(|other| fellows.contains(other));
+        others.len() * 2 >= fellows.intersection(&reports).count()
+    });
     broken
 }
 
 fn isolated(view: &View<'_>, findings: &mut Findings) {
-    let down: Vec<u64> = view.hosts().filter(|node| view.is_down(*node)).collect();
-    // If half the nodes or more are down, they are the cause of the others' isolation.
-    let suspects = if down.len() * 2 >= view.hosts().count() { down } else { Vec::new() };
     let cut_off = cut_off(view);
     for (node, _) in view.reports() {
         let evidence = match (view.reported(node, Problem::Isolated), cut_off.get(&node)) {
@@ -268,7 +301,10 @@ fn isolated(view: &View<'_>, findings: &mut Findings) {
         };
         let evidence = evidence + &dial_errors(view, |from, _| from == node);
         let draft = remedy::for_node(view, Problem::Isolated, node, &evidence);
-        findings.add(draft.suspect(suspects.iter().copied()));
+        let hosts = if view.has_rings() { view.fellows(node) } else { view.hosts().collect() };
+        let down: Vec<u64> = hosts.iter().copied().filter(|node| view.is_down(*node)).collect();
+        // If half the nodes or more are down, they are the cause of the others' isolation.
+        findings.add(if down.len() * 2 >= hosts.len() { draft.suspect(down) } else { draft });
     }
 }
 

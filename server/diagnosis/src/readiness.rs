@@ -2,7 +2,8 @@
 //!
 //! If all nodes pass, any one may stop. A node does not fail merely because others are down: they
 //! fail themselves, and clients that use only ready nodes would lose the shards that still work.
-//! For the same reason, only one end of a broken link fails.
+//! For the same reason, only one end of a broken link fails, and no node fails for a ring in which
+//! it could not vote.
 
 use coracle_proto::layout;
 use coracle_proto::survival::Survival;
@@ -10,6 +11,7 @@ use coracle_proto::v1::{self, NodeStatusResponse};
 use coracle_storage_env::Mutant;
 
 use super::problem::Problem;
+use super::ring_view::RingView;
 use super::snapshot::Snapshot;
 use super::text::count;
 use super::view::{ShardView, View, is_future_voter, is_in_contact, share_address};
@@ -52,7 +54,8 @@ pub fn stop_obstacle(snapshot: &Snapshot, behind: usize) -> Option<String> {
         ));
     }
     let awaiting = view.shards.values().find(|shard| is_awaited(&view, shard, node));
-    if let Some(shard) = awaiting.or_else(|| vacancy_answered_by(&view, node, status)) {
+    let vacancy = |ring| vacancy_answered_by(&view, ring, node, status);
+    if let Some(shard) = awaiting.or_else(|| view.rings.values().find_map(vacancy)) {
         return Some(format!(
             "shard {} can lose no node until this or another one votes in it",
             shard.id
@@ -65,9 +68,14 @@ pub fn stop_obstacle(snapshot: &Snapshot, behind: usize) -> Option<String> {
 /// Returns a node that still has voters, and whose place `node` may have taken: it had this
 /// address, or has been down ever since `node` joined. No probe of its own fails for it.
 fn predecessor(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> Option<u64> {
+    let could_replace = |other: u64| {
+        view.rings.values().any(|ring| ring.voters.contains(&other) && ring.nodes.contains(&node))
+    };
     let precedes = |other: &&v1::Node| {
-        let was_down =
-            status.start_count == 1 && other.id < node && view.contact(other.id).heard_ms.is_none();
+        let was_down = status.start_count == 1
+            && other.id < node
+            && view.contact(other.id).heard_ms.is_none()
+            && (!view.has_rings() || could_replace(other.id));
         let had_address = status.node.as_ref().is_some_and(|own| share_address(own, other));
         (was_down || had_address) && view.shards.values().any(|it| it.voters.contains(&other.id))
     };
@@ -138,14 +146,17 @@ fn is_awaited(view: &View<'_>, shard: &ShardView<'_>, node: u64) -> bool {
 ///
 /// The newest node that could fill any of them fails. One for each shard could be all nodes,
 /// although every shard has a quorum. Kubernetes evicts a pod that alone is unready, so a second
-/// node fails if the first votes in such a shard.
+/// node fails if the first votes in such a shard. Each ring has its own such nodes, because each
+/// region restarts by its own probes.
 fn vacancy_answered_by<'a, 'b>(
     view: &'a View<'b>,
+    ring: &RingView<'_>,
     node: u64,
     status: &NodeStatusResponse,
 ) -> Option<&'a ShardView<'b>> {
-    let shards = view.shards.values();
-    let vacancies = shards.filter_map(|it| Some((newest_candidate(view, it, node, status)?, it)));
+    let shards = view.shards_of(ring);
+    let vacancies =
+        shards.filter_map(|it| Some((newest_candidate(view, ring, it, node, status)?, it)));
     let vacancies: Vec<_> = vacancies.collect();
     let first = vacancies.iter().max_by_key(|(candidate, _)| *candidate)?;
     let needing_first = vacancies.iter().filter(|(_, shard)| shard.voters.contains(&first.0));
@@ -156,15 +167,16 @@ fn vacancy_answered_by<'a, 'b>(
 /// Returns the newest node in contact with `node` that could fill a shard's vacancy, if it has one.
 fn newest_candidate(
     view: &View<'_>,
+    ring: &RingView<'_>,
     shard: &ShardView<'_>,
     node: u64,
     status: &NodeStatusResponse,
 ) -> Option<u64> {
     // Nobody probes a node that has left.
     let voters = || shard.voters.iter().filter_map(|voter| view.members.get(voter));
-    let is_short = voters().count() < view.voters_configured().min(TOLERANT_VOTERS);
+    let is_short = voters().count() < ring.voters_configured.min(TOLERANT_VOTERS);
     let map = view.snapshot.map.as_ref().filter(|_| is_short)?;
-    let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
+    let (layout, abroad) = (ring.layout, layout::nodes_abroad(map));
     let has_place = |region: &str| {
         let present = voters().filter(|voter| voter.region == region).count();
         let lacks = |it: &v1::RegionReplicas| it.region == region && it.voters as usize > present;

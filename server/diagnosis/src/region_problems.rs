@@ -8,8 +8,10 @@ use coracle_proto::v1::{self, NodeState, OperationState, Severity};
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
+use super::reach::recover_command;
 use super::regions::{Region, Regions, region_of};
-use super::text::{node_list, shards_with_verb};
+use super::ring_view::RingView;
+use super::text::{node_list, ring_list, shards_with_verb};
 use super::view::{ShardView, View};
 
 /// Silence after which the controller replaces a node's voters, if the balancer's setting is unknown.
@@ -18,7 +20,7 @@ const DOWN_AFTER_MS: u64 = 300_000;
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     let Some(map) = &view.snapshot.map else { return };
     unused_regions(view, map, findings);
-    let regions = Regions::of_view(view);
+    let regions = Regions::of_view(view, None);
     let holds_replicas =
         |it: &&Region| it.nodes.iter().any(|node| !view.shards_on(*node).is_empty());
     let used: Vec<&Region> = regions.list.iter().filter(holds_replicas).collect();
@@ -32,25 +34,51 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         let describe =
             |it: &&Region| format!("no node of {} answers: {}", it.name, node_list(&it.nodes));
         let evidence = down.iter().map(describe).collect::<Vec<_>>().join("; ");
-        let advice = "bring the nodes or their network back; if the region is lost for good, name \
-                      another with coracle ring set --regions";
+        let advice = silent_rings_advice(view).unwrap_or_else(|| {
+            "bring the nodes or their network back; if the region is lost for good, name another \
+             with coracle ring set --regions"
+                .to_owned()
+        });
         findings.add(Draft::new(Problem::RegionDown, CLUSTER, evidence).advice(advice));
     }
-    if !layout::of(map).is_empty() {
-        let down: BTreeSet<u64> =
-            down.iter().flat_map(|region| region.nodes.iter().copied()).collect();
-        layout_unmet(view, map, &down, findings);
-        leaders_away(view, layout::of(map), findings);
+    let down: BTreeSet<u64> = down.iter().flat_map(|region| region.nodes.iter().copied()).collect();
+    for ring in view.rings.values().filter(|ring| !ring.layout.is_empty()) {
+        layout_unmet(view, map, ring, &down, findings);
+        leaders_away(view, ring, findings);
     }
+}
+
+/// Returns the advice if whole rings are silent. From here a cut link looks like their loss, and a
+/// recovery would then discard a ring that serves.
+fn silent_rings_advice(view: &View<'_>) -> Option<String> {
+    let silent = view.silent_rings();
+    let first = *silent.first()?;
+    let members = || first.nodes.iter().filter_map(|node| view.members.get(node));
+    let there = members().find(|node| first.voters.contains(&node.id))?;
+    let serves = if silent.len() == 1 { "serves" } else { "serve" };
+    let mut advice = format!(
+        "{} probably still {serves} behind a cut link: check on a machine in {} with coracle \
+         doctor --endpoints {}, and repair the network or start the nodes",
+        ring_list(silent.iter().filter_map(|ring| ring.name)),
+        there.region,
+        there.address
+    );
+    // Without the meta group, `controller_unreachable` names the recovery that comes first.
+    if view.shards.get(&0).is_some_and(|meta| view.has_quorum(meta)) {
+        let lost = members().map(|node| node.id).filter(|node| view.is_down(*node));
+        advice += &format!(". Only if they are destroyed: {}", recover_command(first, lost));
+    }
+    Some(advice)
 }
 
 /// Reports the empty nodes whose region rules them out, as a mistyped one does.
 fn unused_regions(view: &View<'_>, map: &v1::ShardMap, findings: &mut Findings) {
-    let (wanted, abroad) = (layout::of(map), layout::nodes_abroad(map));
+    let abroad = layout::nodes_abroad(map);
     let mut unused: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for id in view.members_in(NodeState::Active) {
         let region = layout::region_of(map, id);
-        let is_unlisted = !wanted.is_empty() && wanted.iter().all(|it| it.region != region);
+        let is_unlisted =
+            view.rings.values().all(|ring| !ring.layout.is_empty() && !ring.names(region));
         let is_idle = view.shards_on(id).is_empty() && !view.is_down(id);
         if is_idle && (is_unlisted || abroad.contains(&id)) {
             unused.entry(region).or_default().push(id);
@@ -61,8 +89,8 @@ fn unused_regions(view: &View<'_>, map: &v1::ShardMap, findings: &mut Findings) 
             "" => "without a region".to_owned(),
             region => format!("in region {region}"),
         };
-        let evidence =
-            format!("the ring keeps no replicas on nodes {place}: {}", node_list(&nodes));
+        let keeps = if view.has_rings() { "the rings keep" } else { "the ring keeps" };
+        let evidence = format!("{keeps} no replicas on nodes {place}: {}", node_list(&nodes));
         let advice = "restart a node with another --region, name its region with coracle ring \
                       set, or decommission it";
         let draft = Draft::new(Problem::SettingsDiffer, nodes[0], evidence);
@@ -74,6 +102,7 @@ fn unused_regions(view: &View<'_>, map: &v1::ShardMap, findings: &mut Findings) 
 fn layout_unmet(
     view: &View<'_>,
     map: &v1::ShardMap,
+    ring: &RingView<'_>,
     excused: &BTreeSet<u64>,
     findings: &mut Findings,
 ) {
@@ -86,30 +115,28 @@ fn layout_unmet(
         let mut voters = shard.replicas.iter().filter(|it| it.role() == v1::ReplicaRole::Voter);
         !shard.forming && (!layout::is_met(map, shard) || voters.any(|it| is_lost(it.node)))
     };
-    let shards: Vec<u64> = map.shards.iter().filter(is_unmet).map(|shard| shard.id).collect();
+    let shards = map.shards.iter().filter(|shard| shard.ring == ring.id);
+    let shards: Vec<u64> = shards.filter(is_unmet).map(|shard| shard.id).collect();
     if shards.is_empty() {
         return;
     }
-    let voting = layout::of(map).iter().filter(|region| region.voters > 0);
+    let voting = ring.layout.iter().filter(|region| region.voters > 0);
     let wanted: Vec<String> = voting.map(|it| format!("{} in {}", it.voters, it.region)).collect();
     let lack = shards_with_verb(&shards, "lacks", "lack");
     let evidence = format!("{lack} the layout's voters: {}", wanted.join(", "));
-    let draft = Draft::new(Problem::LayoutUnmet, CLUSTER, evidence).shards(&shards);
-    // Only the controller knows the operations, but every node sees their replicas.
-    let is_moving = view.snapshot.operations.iter().any(|it| it.state() == OperationState::Running)
-        || map.shards.iter().flat_map(|shard| &shard.replicas).any(|it| it.becomes_voter);
+    let draft = Draft::new(Problem::LayoutUnmet, CLUSTER, ring.label(evidence)).shards(&shards);
     let is_short = |wanted: &&v1::RegionReplicas| {
         let there = view.members.values().filter(|node| node.region == wanted.region);
         let staying = there.filter(|it| it.state() != NodeState::Decommissioning);
         staying.filter(|node| !is_lost(node.id)).count() < wanted.voters as usize
     };
     let paused = view.snapshot.operations.iter().find(|it| it.state() == OperationState::Paused);
-    findings.add(match (layout::of(map).iter().find(is_short), paused) {
+    findings.add(match (ring.layout.iter().find(is_short), paused) {
         (Some(short), _) => draft.advice(format!(
             "start a node with --region {}, or choose other regions with coracle ring set",
             short.region
         )),
-        _ if is_moving => {
+        _ if view.is_moving(ring) => {
             draft.severity(Severity::Info).advice("wait for the moves: see coracle operation ls")
         }
         (None, Some(paused)) => draft.advice(format!(
@@ -120,8 +147,8 @@ fn layout_unmet(
     });
 }
 
-fn leaders_away(view: &View<'_>, wanted: &[v1::RegionReplicas], findings: &mut Findings) {
-    let rank = |node: u64| layout::rank(wanted, region_of(view, node));
+fn leaders_away(view: &View<'_>, ring: &RingView<'_>, findings: &mut Findings) {
+    let rank = |node: u64| layout::rank(ring.layout, region_of(view, node));
     let could_lead = |shard: &ShardView<'_>, node: u64| {
         view.members.get(&node).is_some_and(|it| it.state() == NodeState::Active)
             && view.may_vote(shard, node)
@@ -135,12 +162,13 @@ fn leaders_away(view: &View<'_>, wanted: &[v1::RegionReplicas], findings: &mut F
         };
         shard.voters.iter().any(is_better)
     };
-    let shards: Vec<u64> = view.shards.values().filter(is_away).map(|shard| shard.id).collect();
+    let shards: Vec<u64> = view.shards_of(ring).filter(is_away).map(|shard| shard.id).collect();
     if shards.is_empty() {
         return;
     }
     let are = shards_with_verb(&shards, "is", "are");
-    let evidence = format!("{are} led from a later region of the layout than necessary");
+    let evidence =
+        ring.label(format!("{are} led from a later region of the layout than necessary"));
     let advice = "wait a minute if a region has just returned; otherwise see whether its voters \
                   lag: coracle replica ls";
     findings

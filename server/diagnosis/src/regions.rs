@@ -7,6 +7,7 @@ use coracle_proto::{layout, units, v1};
 
 use super::health::Health;
 use super::reach;
+use super::ring_view::RingView;
 use super::snapshot::Snapshot;
 use super::view::View;
 
@@ -34,13 +35,13 @@ pub struct Region {
     pub nodes: Vec<u64>,
     /// Number of those that are not known to be down.
     pub nodes_up: usize,
-    /// Voters per shard in the layout.
+    /// Voters per shard in the layout; of several rings, the most.
     pub voters: u32,
-    /// Read replicas per shard in the layout.
+    /// Read replicas per shard in the layout; of several rings, the most.
     pub read_replicas: u32,
     /// Number of shards that it leads, without the meta group.
     pub leaders: usize,
-    /// Whether it is the first of the layout.
+    /// Whether it is the first of a layout.
     pub is_home: bool,
     /// The ways to other regions, by their names.
     pub links: BTreeMap<String, Link>,
@@ -78,27 +79,35 @@ pub struct Regions {
 }
 
 impl Regions {
-    /// Sums up a snapshot.
+    /// Sums up a snapshot, with all rings.
     pub fn of(snapshot: &Snapshot) -> Regions {
-        Regions::of_view(&View::new(snapshot))
+        Regions::of_view(&View::new(snapshot), None)
     }
 
-    pub(super) fn of_view(view: &View<'_>) -> Regions {
+    /// Sums up a snapshot with the layout, shards and leaders of one ring. All regions are listed.
+    pub fn of_ring(snapshot: &Snapshot, ring: u64) -> Regions {
+        Regions::of_view(&View::new(snapshot), Some(ring))
+    }
+
+    pub(super) fn of_view(view: &View<'_>, only: Option<u64>) -> Regions {
         let Some(map) = &view.snapshot.map else { return Regions::default() };
-        let wanted = layout::of(map);
+        let counts = |ring: u64| only.is_none_or(|only| only == ring);
+        let rings: Vec<&RingView<'_>> = view.rings.values().filter(|it| counts(it.id)).collect();
+        let wanted: Vec<v1::RegionReplicas> =
+            rings.iter().flat_map(|ring| ring.layout).cloned().collect();
         let named = view.members.values().map(|node| node.region.as_str());
         let all = named.chain(wanted.iter().map(|it| it.region.as_str()));
         let mut names: Vec<&str> = all.filter(|name| !name.is_empty()).collect();
-        names.sort_unstable_by_key(|name| (layout::rank(wanted, name), *name));
+        names.sort_unstable_by_key(|name| (layout::rank(&wanted, name), *name));
         names.dedup();
-        let shards = || map.shards.iter().filter(|shard| shard.id != 0);
+        let shards = || map.shards.iter().filter(|shard| shard.id != 0 && counts(shard.ring));
         let long_trips = long_trips(view);
         Regions {
             cut_links: reach::cut_links(view),
             may_restart: (names.len() > 1 || !long_trips.is_empty())
-                && Health::of_view(view).nodes_to_lose > 0,
+                && Health::of_view(view, None).nodes_to_lose > 0,
             long_trips,
-            list: names.into_iter().map(|name| region(view, wanted, name)).collect(),
+            list: names.into_iter().map(|name| region(view, &rings, name)).collect(),
             shards: shards().count(),
             shards_in_layout: shards().filter(|shard| layout::is_met(map, shard)).count(),
             round_trip_allowed: Duration::from_millis(map.round_trip_ms.into()),
@@ -214,7 +223,7 @@ pub(super) fn region_of<'a>(view: &View<'a>, node: u64) -> &'a str {
     view.members.get(&node).copied().map_or("", |node| node.region.as_str())
 }
 
-fn region(view: &View<'_>, wanted: &[v1::RegionReplicas], name: &str) -> Region {
+fn region(view: &View<'_>, rings: &[&RingView<'_>], name: &str) -> Region {
     let is_here = |node: &u64| region_of(view, *node) == name;
     let nodes: Vec<u64> = view.members.keys().copied().filter(is_here).collect();
     let mut links: BTreeMap<String, Link> = BTreeMap::new();
@@ -228,15 +237,16 @@ fn region(view: &View<'_>, wanted: &[v1::RegionReplicas], name: &str) -> Region 
         let measured = (peer.round_trip_us > 0).then(|| Duration::from_micros(peer.round_trip_us));
         link.round_trip = link.round_trip.into_iter().chain(measured).min();
     }
-    let leaders = view.shards.values().filter(|shard| shard.id != 0).filter_map(|it| it.leader);
-    let entry = wanted.iter().find(|it| it.region == name);
+    let shards = rings.iter().flat_map(|ring| view.shards_of(ring));
+    let leaders = shards.filter(|shard| shard.id != 0).filter_map(|it| it.leader);
+    let shares = || rings.iter().flat_map(|ring| ring.layout).filter(|it| it.region == name);
     Region {
         name: name.to_owned(),
         nodes_up: nodes.iter().filter(|node| !view.is_down(**node)).count(),
-        voters: entry.map_or(0, |it| it.voters),
-        read_replicas: entry.map_or(0, |it| it.read_replicas),
+        voters: shares().map(|it| it.voters).max().unwrap_or(0),
+        read_replicas: shares().map(|it| it.read_replicas).max().unwrap_or(0),
         leaders: leaders.filter(is_here).count(),
-        is_home: wanted.first().is_some_and(|home| home.region == name),
+        is_home: rings.iter().filter_map(|ring| ring.layout.first()).any(|it| it.region == name),
         nodes,
         links,
     }

@@ -2,12 +2,13 @@
 //!
 //! A finding gets a command only if that ends the problem and loses no data.
 
+use coracle_proto::causes;
 use coracle_proto::v1::{NodeProblem, NodeState, ProblemCause};
-use coracle_proto::{causes, layout};
 
 use super::finding::{CLUSTER, Draft};
 use super::problem::Problem;
 use super::regions::region_of;
+use super::ring_view::RingView;
 use super::view::View;
 
 /// One example of each command that findings contain, so that the CLI can test that they parse.
@@ -166,8 +167,13 @@ fn can_do_without(view: &View<'_>, node: u64) -> bool {
     let others: Vec<u64> = others.filter(|other| is_healthy(*other)).collect();
     // A voter stays in its region.
     let region = region_of(view, node);
-    let mut shares = view.snapshot.map.iter().flat_map(layout::of);
-    let wanted = shares.find(|share| share.region == region).map_or(0, |share| share.voters);
     let near = others.iter().filter(|other| region_of(view, **other) == region).count();
-    view.voters_max > 0 && others.len() >= view.voters_max && near >= wanted as usize
+    let fits = |ring: &RingView<'_>| {
+        let share = ring.layout.iter().find(|share| share.region == region);
+        let inside = others.iter().filter(|other| ring.nodes.contains(other)).count();
+        ring.voters_max > 0
+            && inside >= ring.voters_max
+            && near >= share.map_or(0, |share| share.voters) as usize
+    };
+    view.own_rings(node).into_iter().all(fits)
 }

@@ -6,6 +6,7 @@ use coracle_proto::v1::{self, ClusterRole, NodeStatusResponse, ReplicaRole, Seve
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
+use super::ring_view::RingView;
 use super::text::{count, node_list, shards_with_verb};
 use super::view::{ShardView, View};
 use super::{remedy, vitals};
@@ -107,9 +108,19 @@ pub(super) fn refusing_writes<'a>(view: &View<'a>) -> BTreeMap<u64, &'a str> {
 /// Adds one finding per problem of shards and node that causes it. Runs after the nodes' rules.
 pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
     let refusing = refusing_writes(view);
-    let voters_expected = view.voters_expected();
+    for ring in view.rings.values() {
+        find_in_ring(view, ring, &refusing, findings);
+    }
+}
+
+fn find_in_ring(
+    view: &View<'_>,
+    ring: &RingView<'_>,
+    refusing: &BTreeMap<u64, &str>,
+    findings: &mut Findings,
+) {
     let mut affected: BTreeMap<(Problem, Option<u64>), Vec<u64>> = BTreeMap::new();
-    for shard in view.shards.values() {
+    for shard in view.shards_of(ring) {
         let (working, failed): (Vec<u64>, Vec<u64>) =
             shard.voters.iter().copied().partition(|node| view.may_vote(shard, *node));
         let mut note = |problem: Problem, suspects: &[u64]| {
@@ -130,13 +141,13 @@ pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
         } else if refusing.contains_key(&shard.id) {
             note(Problem::WritesRefused, &shard.voters);
         }
-        if working.len() < shard.voters.len().max(voters_expected) {
+        if working.len() < shard.voters.len().max(ring.voters_expected) {
             note(Problem::UnderReplicated, &failed);
         }
     }
     for ((problem, culprit), shards) in affected {
         let reason = shards.first().and_then(|shard| refusing.get(shard)).copied();
-        let draft = of_shards(view, problem, &shards, reason.unwrap_or_default());
+        let draft = of_shards(view, ring, problem, &shards, reason.unwrap_or_default());
         findings.add(draft.shards(&shards).suspect(culprit));
     }
 }
@@ -172,7 +183,13 @@ fn is_leaderless(view: &View<'_>, shard: &ShardView<'_>, working: &[u64]) -> boo
     working.iter().all(has_reported) || shard.id == 0 && working.iter().any(speaks_for_meta)
 }
 
-fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -> Draft {
+fn of_shards(
+    view: &View<'_>,
+    ring: &RingView<'_>,
+    problem: Problem,
+    shards: &[u64],
+    refusal: &str,
+) -> Draft {
     let have = shards_with_verb(shards, "has", "have");
     let first = shards.first().and_then(|shard| view.shards.get(shard));
     let example = first.map(|shard| example(shard, shards.len())).unwrap_or_default();
@@ -193,9 +210,11 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
              ends. See coracle shard ls",
         ),
         _ => {
-            let running = view.members.keys().filter(|node| !view.is_down(**node)).count();
-            let advice = match view.snapshot.repairs.iter().find(|repair| repair.stuck_voters > 0) {
-                _ if running < view.voters_max.max(view.voters_expected()) => {
+            let members = ring.nodes.iter().filter(|node| view.members.contains_key(node));
+            let running = members.filter(|node| !view.is_down(**node)).count();
+            let mut stuck = view.snapshot.repairs.iter().filter(|repair| repair.stuck_voters > 0);
+            let advice = match stuck.find(|repair| ring.nodes.contains(&repair.node)) {
+                _ if running < ring.voters_max.max(ring.voters_expected) => {
                     "start the nodes that are down, or another node with --join"
                 }
                 Some(_) => {
@@ -207,7 +226,7 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
             (format!("{have} too few working voters"), advice)
         }
     };
-    Draft::new(problem, CLUSTER, evidence).advice(advice)
+    Draft::new(problem, CLUSTER, ring.label(evidence)).advice(advice)
 }
 
 /// Names the first of `affected` shards, with its voters or those that its leader does not hear.

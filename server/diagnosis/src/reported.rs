@@ -34,6 +34,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::BackupPartial
                     | Problem::BackupBehind
                     | Problem::BackupGap
+                    | Problem::RingWithoutBackup
                     | Problem::StandbyBehind
                     | Problem::RestorePaused
                     | Problem::ScaleStalled
@@ -60,7 +61,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         }
     }
     for ((problem, _), (reported, nodes)) in shared {
-        findings.add(of_cluster(problem, reported, &nodes));
+        findings.add(of_cluster(view, problem, reported, &nodes));
     }
     if let Some(draft) = version_mismatch(view) {
         findings.add(draft);
@@ -68,7 +69,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
 }
 
 /// Builds one finding for what many nodes may report alike, such as their shared certificate.
-fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft {
+fn of_cluster(view: &View<'_>, problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft {
     let NodeProblem { detail, next, .. } = reported;
     let draft = Draft::new(problem, CLUSTER, detail);
     let is_outdated = causes::of_problem(reported) == ProblemCause::StandbyOutdated;
@@ -94,6 +95,9 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::BackupGap => {
             draft.advice("wait for the next base, whose progress coracle backup status shows")
         }
+        Problem::RingWithoutBackup => {
+            draft.advice(format!("choose a bucket in its regions: {next}"))
+        }
         Problem::StandbyBehind if is_outdated => draft.advice(
             "it gets no more writes, whatever its follower does; see coracle standby status",
         ),
@@ -109,6 +113,9 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
             draft.advice(format!("run the same coracle restore again, or give it up: {next}"))
         }
         _ => match feed_advice(problem) {
+            Some(advice) if view.has_rings() => {
+                draft.advice(format!("{advice}. Select the ring with -k and one of its keyspaces"))
+            }
             Some(advice) => draft.advice(advice),
             None => {
                 Draft::new(problem, CLUSTER, format!("{detail} (seen by {})", node_list(nodes)))

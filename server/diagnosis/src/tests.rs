@@ -8,6 +8,7 @@ mod tolerance;
 mod membership;
 mod regions;
 mod readiness;
+mod rings;
 
 use coracle_proto::v1::{self, NodeState, ReplicaRole, Severity};
 

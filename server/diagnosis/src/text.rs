@@ -19,6 +19,12 @@ pub(super) fn node_list(nodes: &[u64]) -> String {
     }
 }
 
+/// Formats `ring us` or `rings default, shared`.
+pub(super) fn ring_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let names: Vec<&str> = names.collect();
+    format!("ring{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+}
+
 /// Starts a sentence about shards: `16 shards and the meta group have`. The meta group is shard 0,
 /// which the cluster's shard count excludes.
 pub fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::layout::{self, Zone};
-use coracle_proto::v1::{self, NodeState, NodeStatusResponse, ReplicaRole};
+use coracle_proto::v1::{self, NodeState, NodeStatusResponse, OperationState, ReplicaRole};
 
 use super::problem::Problem;
+use super::ring_view::{self, RingView, has_left};
 use super::snapshot::Snapshot;
 
 /// Silence up to which a peer counts as in contact. Nodes gossip several times as often.
@@ -17,8 +18,6 @@ pub(super) const DOWN_MS: u64 = 10_000;
 const SETTLING_MS: u64 = 30_000;
 /// Silences of ten years or more mean that there never was any contact.
 const NEVER_MS: u64 = 10 * 365 * 86_400_000;
-/// Voters per shard if the map does not say.
-const VOTERS_DEFAULT: usize = 3;
 
 /// Whether a node runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -55,6 +54,7 @@ impl Contact {
 /// A shard of the map, with what its replicas report.
 pub(super) struct ShardView<'a> {
     pub(super) id: u64,
+    pub(super) ring: u64,
     pub(super) is_forming: bool,
     pub(super) voters: Vec<u64>,
     pub(super) replicas: &'a [v1::Replica],
@@ -134,8 +134,7 @@ pub(super) struct View<'a> {
     pub(super) shards: BTreeMap<u64, ShardView<'a>>,
     /// The zone of each node of the map.
     pub(super) zones: BTreeMap<u64, Zone<'a>>,
-    /// The most voters that any shard has.
-    pub(super) voters_max: usize,
+    pub(super) rings: BTreeMap<u64, RingView<'a>>,
     /// The shards of each node that has replicas.
     hosted: BTreeMap<u64, Vec<u64>>,
     /// Nodes that hold a voter of a formed shard.
@@ -159,7 +158,7 @@ impl<'a> View<'a> {
         View {
             snapshot,
             members: nodes().filter(|node| !has_left(node)).map(|node| (node.id, node)).collect(),
-            voters_max: shards.values().map(|shard| shard.voters.len()).max().unwrap_or(0),
+            rings: RingView::all(snapshot.map.as_ref()),
             zones: layout::zones(nodes()),
             shards,
             hosted,
@@ -244,28 +243,69 @@ impl<'a> View<'a> {
         snapshot.map.iter().flat_map(|map| &map.nodes)
     }
 
-    /// Returns the configured number of voters per shard.
-    pub(super) fn voters_configured(&self) -> usize {
-        match self.snapshot.map.as_ref().map_or(0, |map| map.replicas) {
-            0 => VOTERS_DEFAULT,
-            voters => voters as usize,
+    pub(super) fn has_rings(&self) -> bool {
+        self.rings.len() > 1
+    }
+
+    /// Returns a ring's shards. Those of `default` include the meta group.
+    pub(super) fn shards_of<'s>(
+        &'s self,
+        ring: &RingView<'_>,
+    ) -> impl Iterator<Item = &'s ShardView<'a>> + use<'s, 'a> {
+        let id = ring.id;
+        self.shards.values().filter(move |shard| shard.ring == id)
+    }
+
+    /// See [`ring_view::own_rings`].
+    pub(super) fn own_rings(&self, node: u64) -> Vec<&RingView<'a>> {
+        let region = self.members.get(&node).map_or("", |node| node.region.as_str());
+        ring_view::own_rings(&self.rings, node, region)
+    }
+
+    /// See [`ring_view::fellow_nodes`].
+    pub(super) fn fellows(&self, node: u64) -> BTreeSet<u64> {
+        match self.snapshot.map.as_ref().filter(|_| self.has_rings()) {
+            Some(map) => ring_view::fellows_in(map, &self.rings, node),
+            None => self.hosts().chain([node]).collect(),
         }
     }
 
-    /// Returns the configured number of voters, or fewer if too few nodes remain to hold them.
-    pub(super) fn voters_possible(&self) -> usize {
-        let leaving = self.members_in(NodeState::Decommissioning).count();
-        self.voters_configured().min(self.members.len() - leaving)
+    /// Returns whether an operation runs that may concern a ring.
+    pub(super) fn has_operation(&self, ring: &RingView<'_>) -> bool {
+        let is_here = |step: &v1::OperationMove| {
+            self.shards.get(&step.shard).is_some_and(|shard| shard.ring == ring.id)
+        };
+        let operations = self.snapshot.operations.iter();
+        let mut running = operations.filter(|it| it.state() == OperationState::Running);
+        running.any(|it| !self.has_rings() || it.moves.iter().any(is_here))
     }
 
-    /// Returns the number of voters below which a shard is under-replicated. A cluster may be small
-    /// by choice, but not after a recovery, which drops the lost voters without replacing them.
-    pub(super) fn voters_expected(&self) -> usize {
-        let losses = self.snapshot.map.as_ref().and_then(|map| map.losses.as_ref());
-        match losses.is_some_and(|losses| !losses.nodes.is_empty()) {
-            true => self.voters_configured(),
-            false => self.voters_possible(),
+    /// Returns whether a ring's replicas move. Only the controller knows the operations, but every
+    /// node sees their replicas.
+    pub(super) fn is_moving(&self, ring: &RingView<'_>) -> bool {
+        self.has_operation(ring)
+            || self.shards_of(ring).flat_map(|shard| shard.replicas).any(|it| it.becomes_voter)
+    }
+
+    /// Returns the rings of which every voter is in a region where no node answers. A cut link looks
+    /// just like that. With one ring there are none, because there is no other side to serve.
+    pub(super) fn silent_rings(&self) -> Vec<&RingView<'a>> {
+        if !self.has_rings() {
+            return Vec::new();
         }
+        let up = self.members.values().filter(|node| !self.is_down(node.id));
+        let heard: BTreeSet<&str> = up.map(|node| node.region.as_str()).collect();
+        let is_silent = |ring: &&RingView<'_>| {
+            let mut voters = ring.voters.iter().filter_map(|id| self.members.get(id)).peekable();
+            voters.peek().is_some() && voters.all(|node| !heard.contains(node.region.as_str()))
+        };
+        self.rings.values().filter(is_silent).collect()
+    }
+
+    /// Returns whether the node of a status has not heard another for as long as makes it down.
+    pub(super) fn has_lost(status: &NodeStatusResponse, other: u64) -> bool {
+        let peer = status.peers.iter().find(|peer| peer.node == other);
+        peer.is_some_and(|peer| peer.silent_ms.min(status.uptime_ms) >= DOWN_MS)
     }
 }
 
@@ -284,16 +324,13 @@ pub(super) fn share_address(one: &v1::Node, other: &v1::Node) -> bool {
     one.id != other.id && !one.peer_address.is_empty() && one.peer_address == other.peer_address
 }
 
-pub(super) fn has_left(node: &v1::Node) -> bool {
-    matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
-}
-
 fn index_shards(snapshot: &Snapshot) -> BTreeMap<u64, ShardView<'_>> {
     let mut shards = BTreeMap::new();
     for shard in snapshot.map.iter().flat_map(|map| &map.shards) {
         let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
         let view = ShardView {
             id: shard.id,
+            ring: shard.ring,
             is_forming: shard.forming,
             voters: voters.map(|replica| replica.node).collect(),
             replicas: &shard.replicas,

@@ -186,7 +186,7 @@ fn a_missing_voter_fails_a_node_of_its_region() {
     map.nodes.iter_mut().zip("abcbd".chars()).for_each(|(node, name)| node.region = name.into());
     let share =
         |name: char| v1::RegionReplicas { region: name.into(), voters: 1, read_replicas: 0 };
-    coracle_proto::layout::set(map, "abc".chars().map(share).collect());
+    coracle_proto::layout::set(map, 0, "abc".chars().map(share).collect());
     assert_eq!(failing(&snapshot), [1]);
 }
 

@@ -10,7 +10,7 @@ fn spread(order: [&str; 3]) -> Snapshot {
     map(&mut snapshot).nodes.iter_mut().for_each(|node| node.region = node.zone.clone());
     let regions = order.map(str::to_owned).to_vec();
     let options = v1::LayoutOptions { regions, voters: 3, ..Default::default() };
-    layout::set(map(&mut snapshot), layout::resolve(&[], &options).expect("a valid layout"));
+    layout::set(map(&mut snapshot), 0, layout::resolve(&[], &options).expect("a valid layout"));
     snapshot
 }
 
@@ -67,7 +67,7 @@ fn an_empty_node_outside_the_regions_of_the_ring_is_named() {
     map(&mut snapshot).nodes[3].region = "fr".to_owned();
     assert!(has(&snapshot, "settings_differ n4"), "without a layout");
     let home = v1::RegionReplicas { region: "fra".to_owned(), voters: 3, read_replicas: 0 };
-    layout::set(map(&mut snapshot), vec![home]);
+    layout::set(map(&mut snapshot), 0, vec![home]);
     assert!(has(&snapshot, "settings_differ n4"), "with a layout");
 }
 
@@ -90,8 +90,8 @@ fn with_spare(region: &str) -> Snapshot {
     for (node, region) in map(&mut snapshot).nodes.iter_mut().zip(["a", "b", "c", region]) {
         node.region = region.to_owned();
     }
-    let regions = layout::of(map(&mut spread(["a", "b", "c"]))).to_vec();
-    layout::set(map(&mut snapshot), regions);
+    let regions = layout::of(map(&mut spread(["a", "b", "c"])), 0).to_vec();
+    layout::set(map(&mut snapshot), 0, regions);
     snapshot
 }
 
