@@ -35,9 +35,11 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
             |it: &&Region| format!("no node of {} answers: {}", it.name, node_list(&it.nodes));
         let evidence = down.iter().map(describe).collect::<Vec<_>>().join("; ");
         let advice = silent_rings_advice(view).unwrap_or_else(|| {
-            "bring the nodes or their network back; if the region is lost for good, name another \
-             with coracle ring set --regions"
-                .to_owned()
+            let ring = if view.has_rings() { " RING" } else { "" };
+            format!(
+                "bring the nodes or their network back; if the region is lost for good, name \
+                 another with coracle ring set{ring} --regions"
+            )
         });
         findings.add(Draft::new(Problem::RegionDown, CLUSTER, evidence).advice(advice));
     }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_client::Client;
-use coracle_client::admin::{Diagnosis, DiagnosisAdmin, Severity};
-use coracle_proto::v1;
+use coracle_client::admin::{Diagnosis, DiagnosisAdmin, Finding, Severity};
+use coracle_proto::{rings, v1};
 use coracle_server_diagnosis::{Problem, Snapshot, diagnose};
 
 use crate::admin::progress::now_ms;
@@ -15,6 +15,10 @@ use crate::survey::{Miss, STATUS_TIMEOUT, ask_all, within};
 
 /// Timeout of a diagnosis, for which the node waits for its slowest peer.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The advice when nodes on both sides of a cut between rings answer this program.
+const LINK_IS_CUT: &str = "repair the network between the regions, and recover nothing: nodes on \
+                           both sides answer this program";
 
 /// The answers of one node.
 pub(super) struct Report {
@@ -114,8 +118,51 @@ impl Survey {
             let snapshot = self.snapshot(list.await.unwrap_or_default());
             candidates.push(Diagnosis::from_wire(diagnose(&snapshot).to_response()));
         }
-        let best = candidates.into_iter().max_by_key(|diagnosis| self.rank(diagnosis))?;
+        let best = self.choose(&candidates)?;
         Some(self.with_claimed_nodes(unless_blind(best, address)))
+    }
+
+    /// Returns the best diagnosis. If this program reaches both sides of a cut between rings, it
+    /// joins their diagnoses: each side knows only its own problems, and takes the other for down.
+    fn choose(&self, candidates: &[Diagnosis]) -> Option<Diagnosis> {
+        let mut best = candidates.iter().max_by_key(|diagnosis| self.rank(diagnosis))?.clone();
+        let Some(map) = self.map.as_ref().filter(|map| rings::has_several(map)) else {
+            return Some(best);
+        };
+        let is = |finding: &Finding, problem: Problem| finding.problem == problem.name();
+        let misses_region =
+            |it: &Diagnosis| it.findings.iter().any(|it| is(it, Problem::RegionDown));
+        let hears = |side: &Diagnosis, node: u64| {
+            let mut all = side.findings.iter().flat_map(|it| it.consequences.iter().chain([it]));
+            !all.any(|it| is(it, Problem::NodeDown) && it.subject == format!("n{node}"))
+        };
+        let mut sides: Vec<&Diagnosis> = candidates.iter().filter(|it| misses_region(it)).collect();
+        sides.retain(|side| side.cluster_id == map.cluster_id);
+        sides.sort_by_key(|side| std::cmp::Reverse(self.rank(side)));
+        let mut joined = vec![&best];
+        for side in sides {
+            if side.node.is_some_and(|node| joined.iter().all(|it| !hears(it, node.0))) {
+                joined.push(side);
+            }
+        }
+        if joined.len() == 1 || !misses_region(&best) {
+            return Some(best);
+        }
+        let mut findings: Vec<Finding> = Vec::new();
+        for finding in joined.into_iter().flat_map(|side| &side.findings) {
+            if !findings.contains(finding) {
+                findings.push(finding.clone());
+            }
+        }
+        // A recovery would discard a ring that serves.
+        let is_cut =
+            |it: &Finding| is(it, Problem::RegionDown) || is(it, Problem::ControllerUnreachable);
+        findings
+            .iter_mut()
+            .filter(|it| is_cut(it))
+            .for_each(|it| it.advice = LINK_IS_CUT.to_owned());
+        best.findings = findings;
+        Some(best)
     }
 
     /// Adds the findings of the empty nodes that a cluster claims, which its members do not ask.
@@ -242,6 +289,43 @@ mod tests {
         ];
         let ranks = ascending.map(|diagnosis| survey().rank(&diagnosis));
         assert!(ranks.is_sorted_by(|lower, higher| lower < higher), "{ranks:?}");
+    }
+
+    #[test]
+    fn both_sides_of_a_cut_between_rings_are_shown_without_a_recovery() {
+        let finding = |problem: &str, subject: &str| v1::Finding {
+            problem: problem.to_owned(),
+            subject: subject.to_owned(),
+            advice: "coracle recover".to_owned(),
+            ..Default::default()
+        };
+        let side = |node, nodes_heard, silent: &[&str], own: v1::Finding| {
+            let consequences = silent.iter().map(|it| finding("node_down", it)).collect();
+            let findings = vec![v1::Finding { consequences, ..finding("region_down", "") }, own];
+            let cluster_id = "c".to_owned();
+            let response = v1::DiagnoseResponse {
+                cluster_id,
+                node,
+                nodes_heard,
+                findings,
+                ..Default::default()
+            };
+            Diagnosis::from_wire(response)
+        };
+        let sides = [
+            side(1, 2, &["n3"], finding("disk_full", "n2")),
+            side(2, 2, &["n3"], finding("disk_full", "n2")),
+            side(3, 1, &["n1", "n2"], finding("controller_unreachable", "")),
+        ];
+        let mut survey = survey();
+        assert_eq!(survey.choose(&sides).as_ref(), Some(&sides[1]), "one ring");
+        survey.map.as_mut().unwrap().rings.push(v1::Ring { id: 9, ..Default::default() });
+        assert_eq!(survey.choose(&sides[..2]).as_ref(), Some(&sides[1]), "one side");
+        let findings = survey.choose(&sides).unwrap().findings;
+        let shown: Vec<(&str, bool)> =
+            findings.iter().map(|it| (it.problem.as_str(), it.advice == LINK_IS_CUT)).collect();
+        let (down, cut) = (("region_down", true), ("controller_unreachable", true));
+        assert_eq!(shown, [down, ("disk_full", false), down, cut]);
     }
 
     #[test]

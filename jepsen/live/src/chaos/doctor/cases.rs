@@ -9,6 +9,7 @@ mod security;
 mod backups;
 mod standby;
 mod subscriptions;
+mod rings;
 
 use coracle_server_diagnosis::Problem;
 
@@ -28,10 +29,9 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::ReplicasDiffer, "the simulation provokes it, by editing a store"),
     (Problem::WaitingForSpace, "the simulation provokes it, with a node that returns"),
     (Problem::ZoneToleranceLost, "it follows the remedy of the case disk-full"),
-    (Problem::RegionDown, "the testbed has no regions"),
-    (Problem::LayoutUnmet, "the testbed has no regions"),
-    (Problem::LeadersAway, "the testbed has no regions"),
-    (Problem::RoundTripTooLong, "the testbed has no regions"),
+    (Problem::LayoutUnmet, "it accompanies the case replica-abroad"),
+    (Problem::LeadersAway, "no ring of the testbed has several regions"),
+    (Problem::RoundTripTooLong, "the testbed has no distances"),
     (Problem::ScaleStalled, "it takes ten minutes to appear"),
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
@@ -54,6 +54,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Case<Steps>> {
         backups::CASES,
         standby::CASES,
         subscriptions::CASES,
+        rings::CASES,
     ];
     lists.into_iter().flatten()
 }
@@ -70,7 +71,8 @@ mod tests {
         for problem in Problem::ALL {
             let shows = |case: &Case<Steps>| {
                 let expected = case.steps.expected;
-                expected.cause.0 == problem || expected.consequences.contains(&problem)
+                [expected.cause.0, expected.alert.0].contains(&problem)
+                    || expected.consequences.contains(&problem)
             };
             let has_reason = UNPROVOKED.iter().any(|(excused, _)| *excused == problem);
             assert_ne!(

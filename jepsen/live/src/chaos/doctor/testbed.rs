@@ -66,12 +66,14 @@ pub(super) struct Layout {
     /// Whether the nodes claim the release before, so that the cluster starts at that one's
     /// version. Such a case is skipped without the binary of that release.
     pub(super) is_old: bool,
+    /// Whether the nodes are in the region fra, and have a folder for backups.
+    pub(super) has_regions: bool,
 }
 
 impl Layout {
     /// Returns a layout without extra settings and with right clocks.
     pub(super) const fn of(nodes: usize, equipment: Equipment) -> Layout {
-        Layout { nodes, equipment, settings: &[], clocks_s: 0, is_old: false }
+        Layout { nodes, equipment, settings: &[], clocks_s: 0, is_old: false, has_regions: false }
     }
 
     /// Returns the options of a node's machine.
@@ -115,7 +117,10 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
     }
     let mut settings: Vec<String> =
         SETTINGS.iter().chain(layout.settings).map(ToString::to_string).collect();
-    if equipment == Equipment::Clocks {
+    if layout.has_regions {
+        flags.resize(nodes, vec!["--region=fra".to_owned()]);
+    }
+    if equipment == Equipment::Clocks || layout.has_regions {
         settings.push(format!("backup.allow={}", extras.bucket().display()));
     }
     operator.enter_folder("operator")?;

@@ -33,7 +33,6 @@ pub(super) const CASES: &[Case<Steps>] = &[
                 "zone_tolerance_lost",
                 "node_unused",
                 "keys_locked",
-                "region_down",
                 "layout_unmet",
                 "leaders_away",
                 "round_trip_too_long",
