@@ -43,7 +43,7 @@ pub use data::{
     Touch, parse_increment,
 };
 pub use doctor::DoctorArgs;
-pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
+pub use feed::{CreateSubscription, Feed, ListTasks, Queue, RingOf, Subscription, Watch};
 pub use files::{Column, Export, ExportFormat, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
@@ -356,6 +356,9 @@ pub enum Keyspace {
         /// Log changes for watches, subscriptions and cached reads; off makes writes cheaper
         #[arg(long, value_name = "on|off", default_value = "on")]
         change_log: Switch,
+        /// Ring that holds its keys, which cannot be changed later; needed if there are several
+        #[arg(long, value_name = "NAME")]
+        ring: Option<String>,
         /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,
@@ -459,10 +462,13 @@ pub struct Demo {
     #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "a,b,c")]
     pub zones: Vec<String>,
     /// Spread the nodes over this many regions, with delays between them; must be 3
-    #[arg(long, value_name = "N", conflicts_with_all = ["zones", "script"], value_parser = clap::value_parser!(u8).range(3..=3))]
+    #[arg(long, value_name = "N", group = "distant", conflicts_with_all = ["zones", "script"], value_parser = clap::value_parser!(u8).range(3..=3))]
     pub regions: Option<u8>,
+    /// Run three nodes on each of two continents, each with its own ring and keyspace
+    #[arg(long, group = "distant", conflicts_with_all = ["nodes", "zones", "script"])]
+    pub rings: bool,
     /// Round trip between two of those regions, up to 400ms
-    #[arg(long, value_name = "TIME", default_value = "100ms", requires = "regions", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "100ms", requires = "distant", value_parser = parse_duration)]
     pub round_trip: Duration,
     /// Keep the data in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "in_memory")]

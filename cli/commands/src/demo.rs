@@ -36,6 +36,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, duration, plural};
 
 use cluster::regions::{REGIONS, region_zones};
+use cluster::rings::{AMERICA, Continent, EUROPE, continent_zones};
 use cluster::{ClusterSpec, LocalCluster, Node};
 use executor::Executor;
 use ledger::Ledger;
@@ -85,11 +86,16 @@ async fn run_unboxed(
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
     let backups = backup_folder(&demo, output)?;
+    let zones = match (demo.regions, demo.rings) {
+        (Some(_), _) => region_zones(),
+        (None, true) => continent_zones(),
+        (None, false) => demo.zones.clone(),
+    };
     let spec = ClusterSpec {
         program,
-        nodes: demo.nodes.into(),
+        nodes: if demo.rings { zones.len() } else { demo.nodes.into() },
         shards: SHARDS,
-        zones: if demo.regions.is_some() { region_zones() } else { demo.zones.clone() },
+        zones,
         data_dir: demo.data_dir.clone(),
         in_memory: demo.in_memory,
         settings: backups.iter().map(backups::setting).collect(),
@@ -102,6 +108,8 @@ async fn run_unboxed(
     let mut cluster = LocalCluster::prepare(&spec)?;
     if demo.regions.is_some() {
         cluster.spread(demo.round_trip).await?;
+    } else if demo.rings {
+        cluster.spread_over_continents(demo.round_trip).await?;
     }
     let mut context = None;
     let running =
@@ -158,8 +166,18 @@ async fn run_cluster(
     };
     let took = cluster.start(on_ready).await?;
     screen.line(&format!("  every shard has a leader                {:.1} s", took.as_secs_f64()));
+    if demo.rings {
+        cluster.create_rings().await?;
+        for Continent { region, ring, keyspace } in [EUROPE, AMERICA] {
+            screen.line(&format!("  ring {ring} keeps the keyspace {keyspace} in {region}"));
+        }
+    }
     *context = write_context(cluster, screen).await;
-    backups.iter().flat_map(backups::instructions).for_each(|line| screen.line(&line));
+    let instructions = |url| match demo.rings {
+        true => backups::ring_instructions(url, AMERICA.ring).to_vec(),
+        false => backups::instructions(url).to_vec(),
+    };
+    backups.iter().flat_map(instructions).for_each(|line| screen.line(&line));
     match demo.script {
         Some(Script::Tour) => tour::run(cluster, screen, output, demo.load).await,
         None => interactive(demo, cluster, screen, open_console).await,
@@ -170,13 +188,14 @@ fn print_banner(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     let zones = demo.zones.len().min(demo.nodes.into());
     let places = match demo.regions {
         Some(regions) => format!("{regions} regions, {} apart", duration(demo.round_trip)),
+        None if demo.rings => format!("2 regions, {} apart", duration(demo.round_trip)),
         None => plural(zones, "zone", "zones"),
     };
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
         "coracle {} · demo · {} in {} · {} of each shard · {disk}",
         env!("CARGO_PKG_VERSION"),
-        plural(demo.nodes.into(), "node", "nodes"),
+        plural(cluster.nodes().len(), "node", "nodes"),
         places,
         plural(cluster.voters() as usize, "replica", "replicas"),
     ));
@@ -312,7 +331,7 @@ async fn interactive(
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
     let rate = demo.load.unwrap_or(LOAD_DEFAULT);
     let load = (rate > 0).then(|| {
-        let keyspace = cluster.client().keyspace("default");
+        let keyspace = cluster.client().keyspace(loaded_keyspace(demo));
         Load::start(vec![keyspace; WRITERS], ledger.clone(), rate)
     });
     let mut executor = Executor::new(cluster, screen, ledger.clone());
@@ -352,9 +371,14 @@ async fn interactive(
     drop(executor);
     if let Some(load) = load {
         load.finish().await;
-        final_check(cluster, &ledger, screen).await?;
+        final_check(cluster, loaded_keyspace(demo), &ledger, screen).await?;
     }
     Ok(())
+}
+
+/// Returns the keyspace of the load. Of two rings, the one without the meta group has more to prove.
+fn loaded_keyspace(demo: &Demo) -> &'static str {
+    if demo.rings { AMERICA.keyspace } else { "default" }
 }
 
 fn print_help(demo: &Demo, screen: &Screen<'_>) {
@@ -366,6 +390,11 @@ fn print_help(demo: &Demo, screen: &Screen<'_>) {
         screen.line(&format!(
             "   to move the home: coracle ring set --regions {second},{home},{third}"
         ));
+    }
+    if demo.rings {
+        let (home, keyspace) = (EUROPE.region, AMERICA.keyspace);
+        screen.line(&format!("   rings: :partition {home} cuts the link, and :heal mends it"));
+        screen.line(&format!("   the load writes to {keyspace}; also try coracle ring ls, doctor"));
     }
 }
 
@@ -380,10 +409,11 @@ async fn next_line(input: &mut Option<mpsc::Receiver<String>>) -> Option<String>
 /// Verifies all acknowledged writes before the demo exits.
 async fn final_check(
     cluster: &LocalCluster,
+    keyspace: &str,
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Result<(), Failure> {
-    let check = verify(cluster.client(), "default", ledger);
+    let check = verify(cluster.client(), keyspace, ledger);
     let Ok(Ok(verified)) = tokio::time::timeout(CHECK_TIMEOUT, check).await else {
         screen.line("  some keys are unavailable, so the acknowledged writes were not checked");
         return Ok(());

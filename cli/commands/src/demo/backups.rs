@@ -47,6 +47,14 @@ pub(super) fn instructions(url: &BucketUrl) -> [String; 4] {
     ]
 }
 
+/// Returns the lines that say how to back up one of several rings.
+pub(super) fn ring_instructions(url: &BucketUrl, ring: &str) -> [String; 2] {
+    [
+        "  A backup covers one ring, and outlives the demo:".to_owned(),
+        format!("    coracle backup create {ring} --ring {ring} --to {}", words(url, &[])),
+    ]
+}
+
 fn default_dir(data_home: Option<OsString>, home: Option<OsString>) -> Option<PathBuf> {
     let absolute = |dir: Option<OsString>| dir.map(PathBuf::from).filter(|dir| dir.is_absolute());
     let base = absolute(data_home).or_else(|| Some(absolute(home)?.join(".local/share")))?;

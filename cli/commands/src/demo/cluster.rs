@@ -1,6 +1,7 @@
 //! Manages a local cluster of server processes: data directories, startup and fault injection.
 
 pub mod regions;
+pub mod rings;
 
 use std::fs;
 use std::ops::Range;

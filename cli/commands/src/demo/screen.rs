@@ -12,6 +12,7 @@ use crate::args::parse_node;
 use crate::output::{Output, Progress, count, latency};
 
 use super::cluster::regions::REGIONS;
+use super::cluster::rings::AMERICA;
 use super::load::LoadStats;
 
 /// An interactive command.
@@ -61,7 +62,8 @@ impl Command {
             return Ok(None);
         };
         let (word, target) = (word.strip_prefix(':').unwrap_or(word), words.next());
-        if let Some(region) = REGIONS.into_iter().find(|region| Some(*region) == target) {
+        let mut regions = REGIONS.into_iter().chain([AMERICA.region]);
+        if let Some(region) = regions.find(|region| Some(*region) == target) {
             return match word {
                 "k" | "kill" => Ok(Some(Command::KillRegion(region))),
                 "p" | "partition" => Ok(Some(Command::PartitionRegion(region))),

@@ -24,8 +24,12 @@ struct Demo {
 
 impl Demo {
     fn start(home: &Path) -> Demo {
+        Demo::start_with(home, "--nodes=3")
+    }
+
+    fn start_with(home: &Path, shape: &str) -> Demo {
         // More load can saturate three nodes beside other tests, and `status` says so.
-        let mut command = Command::from(coracle(home, &["demo", "--nodes", "3", "--load", "40"]));
+        let mut command = Command::from(coracle(home, &["demo", shape, "--load", "40"]));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -150,6 +154,29 @@ async fn quitting_checks_what_was_acknowledged() {
     demo.ready().await;
     demo.type_line("s").await;
     demo.wait_for("Fault tolerance").await;
+    demo.type_line("q").await;
+    let line = demo.wait_for("acknowledged writes checked").await;
+    assert!(line.ends_with(", 0 lost"), "{line}");
+    assert_eq!(demo.wait_exit().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_continents_serve_while_their_link_is_cut() {
+    let _alone = CLUSTER_LOCK.lock().await;
+    let home = tempfile::tempdir().unwrap();
+    let mut demo = Demo::start_with(home.path(), "--rings");
+    demo.wait_for("cuts the link").await;
+    demo.type_line(":partition fra").await;
+    demo.wait_for("fra is cut off").await;
+    until("doctor names the cut", Duration::from_secs(60), async || {
+        let said = text(&run(home.path(), &["doctor"], b"").await.stdout).to_string();
+        said.contains("controller_unreachable") && !said.contains("coracle recover")
+    })
+    .await;
+    for keyspace in ["users-eu", "users-us"] {
+        let output = run(home.path(), &["put", "-k", keyspace, "hello", "world"], b"").await;
+        assert!(output.status.success(), "{keyspace}: {}", text(&output.stderr));
+    }
     demo.type_line("q").await;
     let line = demo.wait_for("acknowledged writes checked").await;
     assert!(line.ends_with(", 0 lost"), "{line}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_client::NodeId;
-use coracle_client::admin::{Layout, Survive};
+use coracle_client::admin::Layout;
 use coracle_server_base::net::distances::Distances;
 use coracle_server_base::net::{Listener, Net, RealNet};
 use tokio::task::JoinSet;
@@ -23,6 +23,8 @@ const ADVERTISE: &str = "listen.advertise_peer=";
 pub(super) struct Relays {
     distances: Distances,
     tasks: JoinSet<()>,
+    /// The regions in which the ring `default` has voters.
+    voting: &'static [&'static str],
 }
 
 /// Returns zones, such as `fra-a`, that give nodes the regions in turn.
@@ -44,7 +46,17 @@ impl LocalCluster {
         if self.nodes.len() < REGIONS.len() {
             return Err(Failure::usage("three regions need three nodes").next("pass --nodes 5"));
         }
-        self.relays = Some(Relays { distances: Distances::new(round_trip), tasks: JoinSet::new() });
+        self.place(round_trip, &REGIONS).await
+    }
+
+    /// Gives each node its region and a relay.
+    pub(super) async fn place(
+        &mut self,
+        round_trip: Duration,
+        voting: &'static [&'static str],
+    ) -> Result<(), Failure> {
+        let (distances, tasks) = (Distances::new(round_trip), JoinSet::new());
+        self.relays = Some(Relays { distances, tasks, voting });
         let mut listeners = Vec::new();
         for _ in 0..self.nodes.len() {
             listeners.push(listen().await?);
@@ -70,7 +82,7 @@ impl LocalCluster {
 
     /// Puts a node that has not started behind a relay.
     fn relay(&mut self, index: usize, listener: Box<dyn Listener>) {
-        let Some(Relays { distances, tasks }) = &mut self.relays else { return };
+        let Some(Relays { distances, tasks, .. }) = &mut self.relays else { return };
         let node = &mut self.nodes[index];
         let mut spec: NodeSpec = node.process.spec().clone();
         spec.settings.retain(|setting| !setting.starts_with(ADVERTISE));
@@ -80,16 +92,18 @@ impl LocalCluster {
         *node = Node::new(spec);
     }
 
-    /// Returns the voters of a shard: two, two and one if there are regions and enough nodes.
+    /// Returns the voters of a shard: two, two and one if three regions vote and have enough nodes.
     pub fn voters(&self) -> u32 {
         let nodes = self.nodes.len() as u32;
-        if self.relays.is_some() && nodes >= 5 { 5 } else { nodes.min(3) }
+        let is_spread = self.relays.as_ref().is_some_and(|relays| relays.voting.len() > 1);
+        if is_spread && nodes >= 5 { 5 } else { nodes.min(3) }
     }
 
     /// Returns the layout for `init`, which is empty without regions.
     pub(super) fn layout(&self) -> Layout {
-        match self.relays {
-            Some(_) => Layout::new(REGIONS).survive(Survive::Region).voters(self.voters()),
+        // The number of regions decides what the layout survives.
+        match &self.relays {
+            Some(relays) => Layout::new(relays.voting.iter().copied()).voters(self.voters()),
             None => Layout::default(),
         }
     }
@@ -98,6 +112,9 @@ impl LocalCluster {
     pub fn running_in(&self, region: &str) -> Result<Vec<usize>, Failure> {
         if self.relays.is_none() {
             return Err(Failure::usage("this demo has no regions: start it with --regions 3"));
+        }
+        if self.nodes.iter().all(|node| node.region() != region) {
+            return Err(Failure::usage(format!("this demo has no region {region}")));
         }
         let runs = |node: &Node| node.region() == region && node.is_started();
         let indexes: Vec<usize> =
