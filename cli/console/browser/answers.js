@@ -140,6 +140,16 @@ function findingsOf(down, shards) {
   }));
 }
 
+/**
+ * Puts all that a cluster has into the ring `default`, and adds the ring `us` with the same arcs.
+ * @param {Pick<Reads, "ShardList" | "KeyspaceList">} documents
+ */
+export function addRing({ ShardList: { items: shards }, KeyspaceList: { items: keyspaces } }) {
+  for (const it of [...shards, ...keyspaces]) it.ring = "default";
+  shards.push(...shards.slice(1).map((it) => ({ ...it, id: it.id + shards.length, ring: "us" })));
+  keyspaces.push({ ...keyspaces[0], id: 99, name: "users-us", ring: "us" });
+}
+
 /** @param {Partial<Operation>} fields @returns {Operation} */
 function operation(fields) {
   return {

@@ -5,6 +5,7 @@ import { after, test } from "node:test";
 
 import axe from "axe-core";
 
+import { addRing } from "./answers.js";
 import { serve } from "./generated.js";
 import { frames, launch, open, shows, until, VIEWS, visit } from "./tab.js";
 
@@ -266,4 +267,21 @@ test("100 nodes and 4,096 shards draw within 2 s, without a quorum", async (cont
   await page.locator(".shards").evaluate((it) => it.scrollTo(0, it.scrollHeight));
   await shows(page, "tbody", /4096 Healthy/);
   assert.ok((await page.locator("tbody tr").count()) < 60, "only visible rows exist");
+});
+
+test("several rings each get a picture, a column and their own queues", async (context) => {
+  const server = await serve({ nodes: 5, shards: 4 });
+  addRing(server.documents);
+  const page = await tab(context, server);
+  await page.evaluate(axe.source);
+  await visit(page, "overview", true);
+  await page.getByLabel("The ring us: 4 of 4 shards are available").waitFor();
+  assert.deepEqual(await flaws(page), []);
+  await visit(page, "shards", true);
+  assert.equal(await page.getByRole("cell", { name: "us", exact: true }).count(), 4);
+  assert.deepEqual(await flaws(page), []);
+  await visit(page, "feed", true);
+  const answered = page.waitForResponse(/SubscriptionList.*users-us/);
+  await page.getByRole("button", { name: "Ring us" }).click();
+  await answered;
 });

@@ -59,7 +59,8 @@ struct Series {
     disk_free_bytes: Vec<Option<u64>>,
 }
 
-/// A shard, its arc's ends as parts of the ring, and its keys read and written per second.
+/// A shard, its arc's ends from 0 to 1, and its keys read and written per second. Several rings
+/// share that range equally, in the order of their ids.
 #[derive(Debug, PartialEq, Serialize)]
 struct Heat(u64, f64, f64, f64, f64);
 
@@ -102,13 +103,15 @@ pub(crate) fn view(answers: &[Answer], kept: &Kept, is_day: bool) -> HistoryView
             series,
         });
     }
+    let loads = histories.iter().flat_map(|it| &it.samples).flat_map(|sample| &sample.replicas);
+    let rings: BTreeSet<u64> = loads.map(|load| load.ring).collect();
     let (mut cluster, mut problems, mut heat) = (Series::default(), Vec::new(), Vec::new());
     for time in &times_ms {
         let samples: Vec<Sample> = histories.iter().filter_map(|it| sample_at(it, *time)).collect();
         cluster.push(&samples);
         let names = samples.iter().flat_map(|(sample, _)| &sample.problems);
         problems.push(names.cloned().collect::<BTreeSet<String>>());
-        heat.push(busiest(&samples));
+        heat.push(busiest(&samples, &rings));
     }
     let leader_changes = changes(&histories);
     HistoryView { step_ms, times_ms, cluster, nodes, problems, heat, leader_changes }
@@ -183,13 +186,15 @@ impl Latencies {
 }
 
 /// Adds up the replicas of each shard.
-fn busiest(samples: &[Sample]) -> Vec<Heat> {
+fn busiest(samples: &[Sample], rings: &BTreeSet<u64>) -> Vec<Heat> {
     let part = |position: u64| position as f64 / u64::MAX as f64;
     let mut shards: BTreeMap<u64, Heat> = BTreeMap::new();
     for (sample, _) in samples {
         for load in &sample.replicas {
             let end = if load.end == 0 { 1.0 } else { part(load.end) };
-            let new = Heat(load.shard, part(load.start), end, 0.0, 0.0);
+            let place =
+                |at: f64| (rings.range(..load.ring).count() as f64 + at) / rings.len() as f64;
+            let new = Heat(load.shard, place(part(load.start)), place(end), 0.0, 0.0);
             let heat = shards.entry(load.shard).or_insert(new);
             heat.3 = rounded(heat.3 + per_second(load.reads, sample));
             heat.4 = rounded(heat.4 + per_second(load.writes, sample));
@@ -238,7 +243,12 @@ mod tests {
             lasted_ms: 10_000,
             requests: 100,
             read_latency_buckets: vec![0, 100],
-            replicas: vec![ReplicaLoad { shard: 7, start: 1 << 63, end: 0, reads: 100, writes: 0 }],
+            replicas: vec![ReplicaLoad {
+                shard: 7,
+                start: 1 << 63,
+                reads: 100,
+                ..Default::default()
+            }],
             ..Default::default()
         };
         NodeHistoryResponse {
@@ -286,6 +296,15 @@ mod tests {
         let cluster = view(&[(1, Ok(node))], &Kept::new(), false).cluster;
         assert_eq!((cluster.write_p50_us[0], cluster.write_p99_us[0]), (Some(625), Some(10_500)));
         assert_eq!(cluster.read_p50_us[0], Some(6_000));
+    }
+
+    #[test]
+    fn equal_arcs_of_two_rings_do_not_overlap() {
+        let mut node = history(&[13], 0);
+        let replicas = &mut node.samples[0].replicas;
+        replicas.push(ReplicaLoad { shard: 9, ring: 9, ..replicas[0] });
+        let heat = view(&[(1, Ok(node))], &Kept::new(), false).heat;
+        assert_eq!(heat[0], [Heat(7, 0.25, 0.5, 10.0, 0.0), Heat(9, 0.75, 1.0, 10.0, 0.0)]);
     }
 
     #[test]

@@ -11,7 +11,8 @@ import { fresh, read } from "./store.js";
  * @property {Node[]} nodes Those that have not left.
  * @property {Set<number>} silent
  * @property {Arc[]} shards With the meta group.
- * @property {Arc[]} arcs Without it, in the ring's order.
+ * @property {Arc[]} arcs Without it, in the order of their starts.
+ * @property {[name: string, part: Cluster][]} rings Each ring with its nodes, if there are several.
  */
 
 /** @type {{ sources: unknown[], cluster?: Cluster }} */
@@ -37,8 +38,23 @@ export function join(all, list) {
     return { ...shard, from, to: to || 1, ...judge(shard, silent) };
   });
   const arcs = shards.filter((it) => it.id !== 0).sort((a, b) => a.from - b.from);
-  return { nodes, silent, shards, arcs };
+  const names = [...new Set(list.flatMap((it) => it.ring ?? []))];
+  /** @param {string} name @returns {[string, Cluster]} */
+  const part = (name) => {
+    const own = arcs.filter((it) => it.ring === name);
+    const hosts = new Set(own.flatMap((it) => [...it.voters, ...it.learners, ...it.joining]));
+    const regions = new Set(all.filter((it) => hosts.has(it.id)).map((it) => it.region));
+    const near = nodes.filter((it) => regions.has(it.region));
+    return [name, { nodes: near, silent, shards: own, arcs: own, rings: [] }];
+  };
+  return { nodes, silent, shards, arcs, rings: names.map(part) };
 }
+
+/**
+ * Returns what one picture each shows. The only ring has no name.
+ * @param {Cluster} cluster @returns {Cluster["rings"]}
+ */
+export const ringsOf = (cluster) => (cluster.rings.length ? cluster.rings : [["", cluster]]);
 
 /** @param {Shard} shard @param {Set<number>} silent @returns {{ tone: Tone, word: string }} */
 function judge(shard, silent) {

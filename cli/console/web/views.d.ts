@@ -103,8 +103,11 @@ export interface Queries {
   KeyShard: { keyspace?: string; key: Hex };
   History: { span: "hour" | "day" };
   Runbook: { explain: string };
-  DeadLetterList: { name: string };
-  DeadTaskList: { name: string };
+  /** In these four, the keyspace selects one of several rings. */
+  SubscriptionList: { keyspace?: string };
+  QueueList: { keyspace?: string };
+  DeadLetterList: { keyspace?: string; name: string };
+  DeadTaskList: { keyspace?: string; name: string };
   EntryList: { keyspace?: string; prefix?: Hex; start?: Hex };
   Entry: { keyspace?: string; key: Hex };
   watch: { keyspace?: string; prefix?: Hex; after?: Version };
@@ -183,7 +186,10 @@ export interface History {
   nodes: (Series & { id: number; state: "up" | "down" | "unsupported" })[];
   /** The names of the problems that any node found. */
   problems: string[][];
-  /** The 128 busiest shards, busiest first. Arcs are from 0 to 1, rates in keys per second. */
+  /**
+   * The 128 busiest shards, busiest first. Arcs are from 0 to 1, of which several rings each have an
+   * equal part. Rates are in keys per second.
+   */
   heat: [shard: number, start: number, end: number, reads: number, writes: number][][];
   /** The latest 1,000, latest first, whatever the span. Each was noticed within 5 seconds. */
   leaderChanges: {
@@ -407,6 +413,8 @@ export interface Group {
 /** Without a leader, its size and rates are not known, whatever they say. */
 export interface Shard {
   id: number;
+  /** Only if there are several. */
+  ring?: string;
   start: Position;
   end: Position;
   epoch: number;
@@ -695,6 +703,8 @@ export interface Task {
 export interface Keyspace {
   id: number;
   name: string;
+  /** Only if there are several. */
+  ring?: string;
   entity: string;
   historyMs: number;
   state?: "open" | "closed";

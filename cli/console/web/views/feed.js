@@ -1,7 +1,7 @@
 // Shows subscriptions with their lag, and on request the queues and dead letters.
 
 import { ago, count, duration, sentence } from "../format.js";
-import { answered, badge, bar, card, coracle, empty, note, table } from "../parts.js";
+import { answered, badge, bar, card, choice, coracle, empty, note, table } from "../parts.js";
 import { fresh, on, ONCE, read, refresh } from "../store.js";
 import { bytesOf, exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -21,15 +21,44 @@ let isCounted = false;
  * @type {{ kind: "DeadLetterList" | "DeadTaskList", name: string } | undefined}
  */
 let dead;
+/** The chosen one of several rings. */
+let ring = "default";
+
+/** Returns a keyspace of each ring that has one, by which commands select it. */
+function ringKeyspaces() {
+  const keyspaces = read("KeyspaceList", {}, COUNT_EVERY_MS).data?.items ?? [];
+  return new Map(keyspaces.flatMap((it) => (it.ring ? [[it.ring, it.name]] : [])));
+}
+
+function scope() {
+  const keyspace = ringKeyspaces().get(ring);
+  return keyspace ? { keyspace } : {};
+}
+
+/** Adds the ring to a command. @param {string} command */
+function inRing(command) {
+  const { keyspace } = scope();
+  return keyspace ? `${command} --keyspace ${keyspace}` : command;
+}
+
+function ringChoice() {
+  const names = [...ringKeyspaces().keys()];
+  if (!names.includes(ring)) ring = names[0] ?? "default";
+  if (names.length < 2) return "";
+  const options = Object.fromEntries(names.map((it) => [it, `Ring ${it}`]));
+  return choice("Ring", options, ring, (it) => ((ring = it), (dead = undefined)));
+}
 
 export function feed() {
+  const rings = ringChoice();
   const ask = on(() => ((isCounted = true), refresh("QueueList")));
   const areFew = areTasksFew();
-  const counts = (isCounted || areFew) && read("QueueList", {}, areFew ? COUNT_EVERY_MS : ONCE);
+  const counts = (isCounted || areFew) && read("QueueList", scope(), areFew ? COUNT_EVERY_MS : ONCE);
   const age = counts && counts.data ? `Counted ${ago(counts.atMs)}` : "";
   const tools = html`<span class="muted">${age}</span> <button @click=${ask}>Count tasks</button>`;
   const unasked = empty("Counting reads the key of every task, so many are counted on request.");
-  return html`${card("Subscriptions", answered(read("SubscriptionList", {}, 3000), subscriptions))}
+  const listed = answered(read("SubscriptionList", scope(), 3000), subscriptions);
+  return html`${card("Subscriptions", listed, rings)}
   ${card("Queues", counts ? answered(counts, queues) : unasked, tools)}${deadOnes()}`;
 }
 
@@ -37,8 +66,9 @@ function areTasksFew() {
   const keyspaces = fresh(read("KeyspaceList", {}, COUNT_EVERY_MS))?.items;
   if (!keyspaces) return false;
   // The first queue creates its keyspace.
-  if (!keyspaces.some((it) => it.name === "queues")) return true;
-  const keys = fresh(read("EntryList", { keyspace: "queues" }, COUNT_EVERY_MS))?.items;
+  const keyspace = ring === "default" ? "queues" : `queues-${ring}`;
+  if (!keyspaces.some((it) => it.name === keyspace)) return true;
+  const keys = fresh(read("EntryList", { keyspace }, COUNT_EVERY_MS))?.items;
   return keys !== undefined && keys.length < PAGE_KEYS;
 }
 
@@ -90,7 +120,7 @@ function subscriptions({ items }) {
 /** @param {Reads["QueueList"]} list */
 function queues({ items }) {
   if (!items.length)
-    return empty("There is no queue. This command creates one:", "queue create NAME");
+    return empty("There is no queue. This command creates one:", inRing("queue create NAME"));
   return table(
     "Queues",
     [
@@ -112,7 +142,7 @@ function deadOnes() {
   if (!dead) return "";
   const { kind, name } = dead;
   if (kind === "DeadLetterList") {
-    const letters = answered(read(kind, { name }, ONCE), ({ items }) => {
+    const letters = answered(read(kind, { ...scope(), name }, ONCE), ({ items }) => {
       if (!items.length) return empty("There is no dead letter.");
       return table(
         "Dead letters",
@@ -127,7 +157,7 @@ function deadOnes() {
     return card(`Dead letters of ${name}`, letters);
   }
   const tasks = answered(
-    read(kind, { name }, ONCE),
+    read(kind, { ...scope(), name }, ONCE),
     ({ items }) =>
       html`${table(
         "Dead tasks",
@@ -137,7 +167,7 @@ function deadOnes() {
           ["Created", (it) => ago(it.createdMs), "number"],
         ],
         items,
-      )}${coracle(`queue retry ${name} --all`)}`,
+      )}${coracle(inRing(`queue retry ${name} --all`))}`,
   );
   return card(`Dead tasks of ${name}`, tasks);
 }

@@ -121,10 +121,11 @@ function toggleWatch() {
 export function keys() {
   const about = read("Console");
   if (!about.data) return answered(about, () => "");
-  const listed = read("KeyspaceList", {}, EVERY_MS).data?.items.map((it) => it.name);
-  const options = [...new Set([keyspace(), ...(listed ?? [])])].sort();
+  const listed = read("KeyspaceList", {}, EVERY_MS).data?.items ?? [];
+  const labels = new Map(listed.map(({ name, ring }) => [name, ring && `${name} (ring ${ring})`]));
+  const options = [...new Set([keyspace(), ...labels.keys()])].sort();
   const option = (/** @type {string} */ it) =>
-    html`<option ?selected=${it === keyspace()}>${it}</option>`;
+    html`<option value=${it} ?selected=${it === keyspace()}>${labels.get(it) ?? it}</option>`;
   // A caller who may not list keyspaces can still name one.
   const picker =
     read("KeyspaceList", {}, EVERY_MS).failure?.status === 403

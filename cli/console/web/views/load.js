@@ -1,6 +1,7 @@
 // Shows where the load is: the heat map, a selection's hot keys and slow requests, and the callers.
 
 import { clock, compact, duration, percent, rate } from "../format.js";
+import { readCluster } from "../cluster.js";
 import { columnsOf, decades } from "../heat.js";
 import { noSamples, readHistory, spanChoice } from "../history.js";
 import {
@@ -62,6 +63,7 @@ function heat(history) {
     { length: decades(history) + 1 },
     (_, it) => html`<span>${compact(10 ** it)}</span>`,
   );
+  const stacked = readCluster().data?.rings.length ? " The rings lie one below the other." : "";
   return html`<heat-map
       .input=${{ history, range, selected: shard, isUtc: state.isUtc }}
       role="img"
@@ -70,7 +72,7 @@ function heat(history) {
       @pick=${on((/** @type {CustomEvent} */ event) => (shard = event.detail))}
     ></heat-map>
     <div class="spread muted">
-      <span>Drag to zoom. Click a row to filter the lists below. Grey is unknown.</span>
+      <span>Drag to zoom. Click a row to filter the lists below. Grey is unknown.${stacked}</span>
       <div class="scale">
         Keys/s, mean of ${duration(history.stepMs)}
         <div>${marks}</div>

@@ -2,7 +2,7 @@
 
 import "../ring.js";
 
-import { join, readCluster } from "../cluster.js";
+import { join, readCluster, ringsOf } from "../cluster.js";
 import { ago, bytes, count, duration, percent, plural, sentence } from "../format.js";
 import {
   answered,
@@ -200,15 +200,19 @@ function plan(plan) {
     const stressed = new Set([...plan.moves, ...plan.transfers].map((it) => it.shard));
     preview = { plan, rings: [cluster, after(cluster, plan)], stressed };
   }
-  const rings = preview?.rings?.map(
-    (it, index) =>
+  const [now, planned] = preview?.rings?.map(ringsOf) ?? [];
+  const changed = now?.flatMap(([name, part], at) =>
+    !name || part.arcs.some((it) => preview?.stressed?.has(it.id)) ? [now[at], planned[at]] : [],
+  );
+  const rings = changed?.map(
+    ([name, part], index) =>
       html`<div class="ring">
         <shard-ring
-          .input=${{ cluster: it, isStill: true, stressed: preview?.stressed }}
+          .input=${{ cluster: part, isStill: true, stressed: preview?.stressed }}
           role="img"
-          aria-label="The ring ${index ? "after" : "before"} the plan"
+          aria-label="The ring${name && ` ${name}`} ${index % 2 ? "after" : "before"} the plan"
         ></shard-ring>
-        <div class="centre"><strong>${index ? "After" : "Before"}</strong></div>
+        <div class="centre"><strong>${index % 2 ? "After" : "Before"}</strong>${name}</div>
       </div>`,
   );
   /** @param {"replicas" | "leaders" | "bytes"} name @param {(value: number) => string} write */

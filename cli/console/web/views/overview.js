@@ -4,7 +4,7 @@ import "../ring.js";
 
 import { current, link } from "../address.js";
 import { charts } from "../chart.js";
-import { groups, readCluster } from "../cluster.js";
+import { groups, readCluster, ringsOf } from "../cluster.js";
 import {
   bytes,
   clock,
@@ -85,8 +85,8 @@ export function overview() {
       <div class="stack">${isDemo ? demo() : ""}${findings()}${refusedNow()}</div>
       ${card("Traffic", traffic, tools)}
       ${card(
-        "Ring",
-        answered(cluster, (it) => ring(it, isDemo)),
+        cluster.data?.rings.length ? "Rings" : "Ring",
+        answered(cluster, (it) => rings(it, isDemo)),
         html`<a href=${link({}, "shards")}>As a table</a>`,
       )}
       ${card("Leader changes", answered(history, leaderChanges))}
@@ -153,26 +153,36 @@ function survives(status) {
 }
 
 /** @param {Cluster} cluster @param {boolean} [isDemo] */
-function ring(cluster, isDemo) {
-  const up = cluster.arcs.filter((it) => it.tone !== "critical").length;
-  const input = { cluster, selected: current().shard, isStill: state.isFrozen };
-  const label = `${count(up)} of ${plural(cluster.arcs.length, "shard")} are available`;
-  const centre = html`<b>${count(up)}</b
-    ><span>of ${plural(cluster.arcs.length, "shard")}<br />are available</span>`;
-  return html`<div class="ring">
-      <shard-ring
-        .input=${input}
-        tabindex="0"
-        role="application"
-        aria-label="The ring: ${label}. The arrow keys select a shard."
-      ></shard-ring>
-      <div class="centre">${isDemo ? ledger() : centre}</div>
-    </div>
+function rings(cluster, isDemo) {
+  // The demo's load runs on the last ring.
+  const all = ringsOf(cluster).map(([name, part], index, { length }) =>
+    ring(name, part, isDemo && index === length - 1),
+  );
+  return html`${cluster.rings.length ? html`<div class="rings">${all}</div>` : all}
     <div class="legend">
       <span class="key leader">Leader</span><span class="key follower">Follower</span>
       <span class="key learner">Learner</span><span class="key silent">Node down</span>
       <span class="key down">Unavailable</span>
     </div>`;
+}
+
+/** @param {string} name @param {Cluster} cluster @param {boolean} [hasLedger] */
+function ring(name, cluster, hasLedger) {
+  const up = cluster.arcs.filter((it) => it.tone !== "critical").length;
+  const input = { cluster, selected: current().shard, isStill: state.isFrozen };
+  const label = `${count(up)} of ${plural(cluster.arcs.length, "shard")} are available`;
+  const centre = html`<b>${count(up)}</b
+    ><span>of ${plural(cluster.arcs.length, "shard")}<br />are available</span>`;
+  const picture = html`<div class="ring">
+    <shard-ring
+      .input=${input}
+      tabindex="0"
+      role="application"
+      aria-label="The ring${name && ` ${name}`}: ${label}. The arrow keys select a shard."
+    ></shard-ring>
+    <div class="centre">${hasLedger ? ledger() : centre}</div>
+  </div>`;
+  return name ? html`<div><strong>${name}</strong>${picture}</div>` : picture;
 }
 
 /** @param {Region[]} all */

@@ -200,6 +200,7 @@ function ofShard(id) {
     facts([
       ["Leader", nodeLink(shard.leader)],
       ["Term", count(shard.term || null)],
+      id !== 0 && shard.ring !== undefined && ["Ring", shard.ring],
       id !== 0 && ["Starts at", html`<code>${shard.start}</code>`],
       id !== 0 && [
         "Share of the ring",

@@ -44,6 +44,16 @@ const COLUMNS = [
   ["Lag", (it) => duration(it.lagMs), (it) => largestFirst(it.lagMs), "number minor"],
 ];
 
+/**
+ * The last column, if there are several rings.
+ * @param {Cluster} cluster @returns {typeof COLUMNS}
+ */
+function ringColumn({ rings }) {
+  const rank = (/** @type {Row} */ shard) =>
+    rings.findIndex(([name]) => name === shard.ring) + shard.from;
+  return rings.length ? [["Ring", (it) => it.ring, rank, "state lesser"]] : [];
+}
+
 const sort = { column: 1, direction: 1 };
 /** The order lasts until the user sorts, or the set of shards or their health changes. */
 let order = { basis: "", ids: /** @type {number[]} */ ([]) };
@@ -70,12 +80,12 @@ function replicas({ voters, learners, joining, leader }, silent) {
   return html`${chips}${all.length > CHIPS_MAX ? `+${all.length - CHIPS_MAX}` : ""}`;
 }
 
-/** @param {Row[]} shards */
-function ordered(shards) {
+/** @param {Row[]} shards @param {typeof COLUMNS} columns */
+function ordered(shards, columns) {
   const health = sort.column === 1 ? shards.map((it) => SEVERITY[it.tone]) : [];
   const basis = [sort.column, sort.direction, shards.map((it) => it.id), health].join();
   if (basis !== order.basis) {
-    const rank = COLUMNS[sort.column][2];
+    const rank = (columns[sort.column] ?? columns[0])[2];
     const sorted = shards.toSorted((a, b) => sort.direction * (rank(a) - rank(b)) || a.id - b.id);
     order = { basis, ids: sorted.map((it) => it.id) };
   }
@@ -101,7 +111,8 @@ function heading([name, , , kind], index) {
 function list(cluster) {
   const lags = readLags();
   const rows = cluster.shards.map((it) => ({ ...it, lagMs: shardLagMs(lags.get(it.id)) }));
-  const ids = ordered(rows);
+  const columns = [...COLUMNS, ...ringColumn(cluster)];
+  const ids = ordered(rows, columns);
   const byId = new Map(rows.map((it) => [it.id, it]));
   const scrolled = document.querySelector(".shards")?.scrollTop ?? 0;
   const first = Math.max(0, Math.floor(scrolled / ROW_PX) - ROWS_SPARE);
@@ -110,7 +121,7 @@ function list(cluster) {
   const below = ids.length - first - shown.length;
   /** @param {Row} shard */
   const cells = (shard) =>
-    COLUMNS.map(([, draw, , kind]) => html`<td class=${kind}>${draw(shard, cluster.silent)}</td>`);
+    columns.map(([, draw, , kind]) => html`<td class=${kind}>${draw(shard, cluster.silent)}</td>`);
   /** @param {number} id @param {number} index */
   const row = (id, index) =>
     html`<tr aria-rowindex=${first + index + 2} aria-current=${id === selected || nothing}>
@@ -122,7 +133,7 @@ function list(cluster) {
     <table aria-label="Shards" aria-rowcount=${ids.length + 1}>
       <thead>
         <tr aria-rowindex="1">
-          ${COLUMNS.map(heading)}
+          ${columns.map(heading)}
         </tr>
       </thead>
       <tbody>
