@@ -13,7 +13,7 @@ use crate::url::BucketUrl;
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Deadline of a listing. A base of 1 TB has 65,000 files, which a cloud lists in 65 requests.
-pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The slowest transfer that meets its deadline. It gives a file of 16 MiB almost five minutes.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
@@ -67,7 +67,7 @@ pub trait Buckets: Send + Sync + 'static {
 }
 
 /// Returns the deadline of a call that moves `bytes`.
-pub(crate) fn transfer_timeout(bytes: u64) -> Duration {
+pub fn transfer_timeout(bytes: u64) -> Duration {
     CALL_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
 

@@ -21,7 +21,9 @@ use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::keys::Keys;
 use crate::layout;
-use crate::manifest::{FILE_BYTES_MAX, JSON_BYTES_MAX, ObjectRef, json, read_json, to_json};
+use crate::manifest::{
+    FILE_BYTES_MAX, JSON_BYTES_MAX, ObjectRef, RingEntry, json, read_json, to_json,
+};
 use crate::object::{Kind, Reader, damaged};
 
 pub use chain::Chain;
@@ -67,6 +69,9 @@ pub struct State {
     /// Seed of the position hash.
     #[serde(with = "json::decimal")]
     pub hash_seed: u64,
+    /// The ring; `None` if it is the cluster's only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ring: Option<RingEntry>,
     /// The keyspaces of the backup, also those without a change log.
     #[serde(with = "json::messages")]
     pub keyspaces: Vec<v1::Keyspace>,

@@ -30,7 +30,7 @@ pub mod last_changes;
 pub mod merge;
 pub mod load;
 
-pub use bucket::{Bucket, Buckets, Listing};
+pub use bucket::{Bucket, Buckets, LIST_TIMEOUT, Listing, transfer_timeout};
 pub use error::Error;
 pub use keys::{Key, Keys};
 pub use memory::MemoryBuckets;

@@ -14,7 +14,7 @@ mod round;
 
 use std::time::Duration;
 
-use coracle_proto::shard_map::ShardMap;
+use coracle_proto::shard_map::{KeyspaceId, Ring, ShardMap};
 use coracle_proto::v1;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -132,7 +132,8 @@ async fn send<S: Sink>(
     sink: &S,
 ) -> Result<v1::LoadResponse, LoadError<S::Error>> {
     let bytes_per_second = request.bytes_per_second;
-    let mut rounds = Rounds::new(source, filter, map, sink.round_bytes_max(), bytes_per_second);
+    let shards = (map.hash_seed(), target_ring(request, map).shards());
+    let mut rounds = Rounds::new(source, filter, shards, sink.round_bytes_max(), bytes_per_second);
     let pacer = Pacer { bytes_per_second, paid_until: Mutex::new(Instant::now()) };
     while !rounds.has_ended {
         let queues;
@@ -145,6 +146,13 @@ async fn send<S: Sink>(
         sent.await.map_err(LoadError::Import)?;
     }
     Ok(rounds.counts)
+}
+
+/// Returns the ring that a load fills; `default` if the map lacks its keyspaces.
+fn target_ring<'a>(request: &v1::LoadRequest, map: &'a ShardMap) -> Ring<'a> {
+    let target =
+        request.keyspaces.iter().find_map(|it| map.keyspace_by_id(KeyspaceId(it.target_id)));
+    target.map_or_else(|| map.default_ring(), |keyspace| map.ring(keyspace.ring))
 }
 
 async fn send_queue<S: Sink>(queue: Queue, pacer: &Pacer, sink: &S) -> Result<(), S::Error> {

@@ -238,6 +238,15 @@ impl ArcEntry {
     }
 }
 
+/// The ring that a backup covers. Only a cluster with several rings names it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingEntry {
+    /// Its name.
+    pub name: String,
+    /// The regions of its layout, which may hold its keys.
+    pub regions: Vec<String>,
+}
+
 /// The description of a base. It is written last: without it, there is no base.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -260,9 +269,12 @@ pub struct Manifest {
     /// Seed of the position hash.
     #[serde(with = "json::decimal")]
     pub hash_seed: u64,
-    /// The cluster's voters per shard.
+    /// The ring; `None` if it was the cluster's only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ring: Option<RingEntry>,
+    /// The ring's voters per shard.
     pub replicas: u32,
-    /// The cluster's number of nodes.
+    /// The ring's number of nodes.
     pub nodes: u32,
     /// The keyspaces in the base.
     #[serde(with = "json::messages")]
@@ -272,7 +284,7 @@ pub struct Manifest {
     /// The settings of those among them that the backup leaves out on request.
     #[serde(with = "json::messages", default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<v1::Keyspace>,
-    /// The cluster's grants.
+    /// The cluster's grants, without those on the keyspaces of other rings.
     #[serde(with = "json::messages")]
     pub grants: Vec<v1::Grant>,
     /// The cluster's whole access policy, as an encoded [`v1::Policy`], so that no field of it can

@@ -28,8 +28,8 @@ pub struct Moment {
     pub is_encrypted: bool,
     /// From the base to the moment. It has no links if the moment is the base's.
     pub chain: Chain,
-    /// The base's manifest with the version, keyspaces, erasures and policy of the moment. `None`
-    /// if the moment is the base's.
+    /// The base's manifest with the version, ring, keyspaces, erasures and policy of the moment.
+    /// `None` if the moment is the base's.
     manifest: Option<Manifest>,
     /// Ids of the keyspaces without a change log, which have the records of the base.
     pub unlogged: Vec<u32>,
@@ -158,6 +158,7 @@ impl Moment {
         self.manifest = Some(Manifest {
             version: self.chain.end,
             taken_at_ms: version_ms(self.chain.end),
+            ring: state.ring.or_else(|| base.ring.clone()),
             keyspaces,
             without,
             omitted,

@@ -268,6 +268,18 @@ impl<'a> Header<'a> {
     }
 }
 
+/// Returns the joined blocks of an object of any kind, under whatever name it was written. Tests
+/// search them for keys.
+pub fn content(stored: Bytes, keys: &Keys) -> Result<Vec<u8>, Error> {
+    use Kind::{Changes, Data, Delta, FileList, Manifest, State, Successor};
+    let header = Header::parse(&stored, DELTA_FORMAT_VERSION, "the object")?;
+    let name = String::from_utf8_lossy(header.name).into_owned();
+    let kinds = [Data, FileList, Manifest, Delta, Changes, State, Successor];
+    let kind = kinds.into_iter().find(|kind| *kind as u8 == header.kind);
+    let kind = kind.ok_or_else(|| damaged(&name, "its kind is unknown"))?;
+    Reader::open(stored, kind, &name, keys, &name)?.read_to_end(usize::MAX)
+}
+
 /// Reads an object block by block.
 pub(crate) struct Reader {
     /// What errors call the object.

@@ -1,7 +1,7 @@
 //! Decodes the records of a load in rounds, and divides each round into the imports of each shard.
 
 use coracle_proto::ring::{self, Position};
-use coracle_proto::shard_map::ShardMap;
+use coracle_proto::shard_map::Shard;
 use coracle_proto::v1;
 
 use super::filter::{Filter, Source};
@@ -39,7 +39,7 @@ pub(super) struct Rounds {
     filter: Filter,
     /// The seed of the cluster that is filled.
     hash_seed: u64,
-    /// The first position of each of its shards, ascending from 0.
+    /// The first position of each shard of the keyspaces' ring, ascending from 0.
     starts: Vec<Position>,
     round_bytes: u64,
     import_bytes: u64,
@@ -53,16 +53,16 @@ impl Rounds {
     pub(super) fn new(
         source: Source,
         filter: Filter,
-        map: &ShardMap,
+        (hash_seed, shards): (u64, &[Shard]),
         round_bytes_max: u64,
         bytes_per_second: u64,
     ) -> Rounds {
-        let arcs = map.shards().iter().filter_map(|shard| shard.arc);
+        let arcs = shards.iter().filter_map(|shard| shard.arc);
         let starts: Vec<Position> = arcs.map(ring::Arc::start).collect();
         Rounds {
             source,
             filter,
-            hash_seed: map.hash_seed(),
+            hash_seed,
             round_bytes: round_bytes_max.min(starts.len() as u64 * SHARD_BYTES),
             starts,
             import_bytes: match bytes_per_second {

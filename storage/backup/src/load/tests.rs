@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
 use coracle_proto::feed_keys::{SubscriptionKey, subscription_key};
 use coracle_proto::ring;
+use coracle_proto::shard_map::DEFAULT_RING_ID;
 use prost::Message;
 
 use super::*;
@@ -37,7 +39,9 @@ impl Sink for Cluster {
     fn import(&self, request: v1::ImportRequest) -> BoxFuture<'_, Result<(), &'static str>> {
         Box::pin(async move {
             let shard_of = |record: &v1::ImportRecord| {
-                self.map.locate(ring::position(3, request.keyspace_id, &record.key)).id.0
+                let keyspace = self.map.keyspace_by_id(KeyspaceId(request.keyspace_id));
+                let own = self.map.ring(keyspace.map_or(DEFAULT_RING_ID, |it| it.ring));
+                own.locate(ring::position(3, request.keyspace_id, &record.key)).id.0
             };
             let shard = shard_of(&request.records[0]);
             assert!(request.records.iter().all(|record| shard_of(record) == shard));
@@ -329,4 +333,18 @@ async fn a_subscription_follows_its_keyspace_and_no_stranger() {
         let value = cluster.imports.lock().pop().unwrap().records.remove(0).value;
         assert_eq!(v1::SubscriptionRecord::decode(value).unwrap().keyspace_id, new);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_are_divided_by_the_shards_of_their_own_ring() {
+    let mut cluster = Cluster::new(4);
+    let mut map = cluster.map.to_proto();
+    map.shards.iter_mut().filter(|shard| shard.id != 0).for_each(|shard| shard.ring = 1);
+    map.shards.push(v1::Shard { id: 9, ..Default::default() });
+    map.rings.push(v1::Ring { id: 1, name: "us".to_owned(), ..Default::default() });
+    let (name, entity_rule) = ("users".to_owned(), Some(EntityRule::Whole.into()));
+    map.keyspaces.push(v1::Keyspace { id: 12, name, entity_rule, ring: 1, ..Default::default() });
+    cluster.map = ShardMap::for_client(&map).unwrap();
+    cluster.load(&cluster.base(&many(100, 1))).await.unwrap();
+    assert_eq!(cluster.imports.lock().len(), 4);
 }

@@ -107,7 +107,8 @@ impl Message for v1::Keyspace {
     type Shape = Keyspace;
 
     fn into_shape(self) -> Keyspace {
-        // The format omits `readable_from`: a base holds no older versions.
+        // The format omits `readable_from`: a base holds no older versions. It also omits `ring`,
+        // whose id means nothing to another cluster.
         let v1::Keyspace {
             id,
             name,
@@ -118,6 +119,7 @@ impl Message for v1::Keyspace {
             retries_from_ms,
             readable_from: _,
             change_log_off,
+            ring: _,
         } = self;
         let entity_rule = entity_rule.and_then(|rule| rule.kind).map(|kind| match kind {
             Kind::Whole(_) => EntityRule::Whole,
@@ -163,6 +165,7 @@ impl Message for v1::Keyspace {
             retries_from_ms,
             readable_from: 0,
             change_log_off,
+            ring: 0,
         }
     }
 }

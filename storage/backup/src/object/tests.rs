@@ -280,3 +280,10 @@ fn a_renamed_object_is_what_a_writer_of_that_name_would_have_made() {
         );
     }
 }
+
+#[test]
+fn the_content_needs_neither_kind_nor_name() {
+    for keys in both() {
+        assert_eq!(content(sample(&keys, 7).into(), &keys).unwrap(), b"onetwoend");
+    }
+}
