@@ -33,7 +33,7 @@ bootstrap: false
 region: ""
 # The longest round trip between two regions, such as 100ms. Give all releases the same.
 roundTrip: ""
-# The longest round trip between voters, such as 0ms, if only read replicas are that far away.
+# The longest round trip between voters, such as 0ms, if only read replicas or other rings are far.
 voterRoundTrip: ""
 # Peer addresses of some pods in the other regions, as HOST:7500.
 seeds: []

@@ -191,6 +191,7 @@ fn a_release_in_one_region_finds_the_others() {
     let own = "coracle-0.coracle-headless.db.svc.cluster.local:7500";
     let seeds = format!("{own},ams.example:7500,lon.example:7500");
     assert_eq!(rendered.env()["CORACLE__CLUSTER__JOIN"], seeds);
+    assert_eq!(rendered.env()["CORACLE_REGION"], "fra", "for a ring's restore and export");
     let mut show = coracle(home.path(), &["config", "show"]);
     let shown = stdout(&show.envs(rendered.env()).output().unwrap());
     for setting in [

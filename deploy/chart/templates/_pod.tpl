@@ -129,6 +129,16 @@ spec:
         - name: CORACLE_CREDENTIALS
           value: {{ include "coracle.credentialsPath" $root }}
         {{- end }}
+        {{- include "coracle.commandRegion" $root | nindent 8 }}
+{{- end -}}
+
+{{/* Tells commands where they run. They handle a ring's files only in that ring's regions. */}}
+{{- define "coracle.commandRegion" -}}
+{{- $region := .Values.region -}}
+{{- range .Values.extraEnv }}{{ if eq .name "CORACLE_REGION" }}{{ $region = "" }}{{ end }}{{ end -}}
+{{- with $region -}}
+- {name: CORACLE_REGION, value: {{ quote . }}}
+{{- end -}}
 {{- end -}}
 
 {{- define "coracle.image" -}}
@@ -229,6 +239,7 @@ spec:
 {{- if $values.credentials }}
 - {name: CORACLE_CREDENTIALS, value: {{ $path }}}
 {{- end }}
+{{ include "coracle.commandRegion" . }}
 {{- end -}}
 
 {{- define "coracle.credentials" -}}
