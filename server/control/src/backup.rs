@@ -1,7 +1,10 @@
-//! Runs backups on the controller. A base is a job of one or more attempts, each at a new version:
+//! Runs backups on the controller. Each covers one `ring`, whose nodes alone use its bucket; a
+//! controller outside it goes through the `relay`.
 //!
-//! 1. `begin` fixes a version on all shards, and records a `plan`: the keyspaces, and one node for
-//!    each arc.
+//! A base is a job of one or more attempts, each at a new version:
+//!
+//! 1. `begin` fixes a version on the ring's shards, and records a `plan`: the keyspaces, and one
+//!    node for each arc.
 //! 2. `rounds` sends the plan to those nodes until each arc has a checkpoint. From then on splits,
 //!    merges, moves and elections do not affect the base.
 //! 3. `rounds` lets the nodes upload, and records each complete arc.
@@ -23,6 +26,8 @@
 
 mod chain;
 mod feed;
+mod ring;
+mod relay;
 mod span;
 mod places;
 mod part;
@@ -51,13 +56,14 @@ mod promotion;
 mod tasks;
 mod run;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
 pub use feed::{ChangeFeed, FeedPlace, KeyspaceArc};
 pub(crate) use part::PartServer;
 pub(crate) use record::Backups;
+pub(crate) use relay::find_changes;
 pub(crate) use series::Loss;
 pub use state::BackupControl;
 pub(crate) use store::begin_all_series;

@@ -4,8 +4,11 @@
 //! replica, while the version is still readable. From then on it needs no replica: splits, merges,
 //! moves, elections and restarts do not affect it. Once the controller allows it, it reads the
 //! checkpoint and writes data files, then their list.
+//!
+//! The node also makes `bucket_calls` for a controller outside its ring.
 
 mod keys;
+mod bucket_calls;
 mod pacer;
 mod retention;
 mod env;
@@ -16,6 +19,9 @@ mod hasher;
 mod lifecycle;
 mod uploader;
 
+#[cfg(test)]
+pub(crate) use bucket_calls::BucketCalls;
+pub(crate) use bucket_calls::{CHUNK_BYTES_MAX, decode_failure};
 pub use env::UploaderParts;
 pub(crate) use hasher::Hasher;
 pub use keys::load_keys;

@@ -1,5 +1,7 @@
 //! Records restores, and closes and opens their keyspaces. The client copies the data.
 //!
+//! A restore fills keyspaces of one `ring`.
+//!
 //! A closed keyspace has a *fence* in the shard map, and nodes serve only requests that name it.
 //! Each run of a restore has its own fence, so a new run shuts out the previous one. `begin` and
 //! `update` decide in pure functions, `record` writes the map and the restores in one batch, and
@@ -23,6 +25,7 @@
 
 mod record;
 mod checks;
+mod ring;
 mod begin;
 mod update;
 mod state;

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::agent::Agent;
+use crate::backup::find_changes;
 use crate::leadership::meta_leader;
 use crate::publisher::{receive_delta, receive_map};
 use crate::reply::{encoded, records_failure, refused, respond};
@@ -39,12 +40,16 @@ impl Agent {
             Kind::AccessUpdate(update) => self.handle_access_update(update).await.map(encoded),
             Kind::UploadUpdate(update) => Ok(encoded(self.uploader.update(update))),
             Kind::CheckBucket(check) => self.uploader.check(check).await.map(encoded),
+            Kind::BucketCall(call) => self.uploader.relay(call).await.map(encoded),
+            Kind::FindChanges(find) => find_changes(self.feed(), find).await.map(encoded),
             Kind::WritePart(part) => match self.feed() {
                 Ok(feed) => self.part_server.serve(&**feed, part).await.map(encoded),
                 Err(fault) => Err(fault.message),
             },
-            Kind::BackupCall(peer::BackupCall { kind: Some(Call::RenewHolds(map)), .. }) => {
-                return respond(self.renew_holds(map).await.map(encoded), leader);
+            Kind::BackupCall(peer::BackupCall {
+                kind: Some(Call::RenewHolds(map)), ring, ..
+            }) => {
+                return respond(self.renew_holds(map, ring).await.map(encoded), leader);
             }
             Kind::MarkVersion(mark) => self.handle_mark_version(mark).await.map(encoded),
             Kind::Join(_)

@@ -28,7 +28,7 @@ impl Api<'_> {
             Call::Create(body) => backup.create_backup(decode(body)?).await?.encode_to_vec(),
             Call::List(_) => backup.list_backups().await?.encode_to_vec(),
             Call::End(body) => backup.end_backup(decode(body)?).await?.encode_to_vec(),
-            Call::Cursor(_) => backup.lowest_cursor().await?.encode_to_vec(),
+            Call::Cursor(_) => backup.lowest_cursor(call.ring).await?.encode_to_vec(),
             Call::RenewHolds(_) => return Err(unknown_request()),
             Call::BeginRestore(body) => {
                 restore.begin_restore(decode(body)?, &call).await?.encode_to_vec()

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use coracle_backup::{catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::{formats, v1};
+use coracle_proto::{formats, rings, v1};
 use tokio::time::timeout;
 
 use super::jobs::{self, Creation};
 use super::record::{Backups, Entry};
 use super::state::BackupControl;
-use super::{health, series, settings};
+use super::{health, ring, series, settings};
 
 /// Wait for the earlier series at a new backup's URL. Beyond it, the clock alone names the series.
 const LIST_WAIT: Duration = Duration::from_millis(1_500);
 
 impl BackupControl {
-    /// Checks the bucket on all reachable nodes, records the backup, and starts a base.
+    /// Checks the bucket on the ring's reachable nodes, records the backup, and starts a base.
     pub(crate) async fn create_backup(
         &self,
         request: v1::CreateBackupRequest,
@@ -32,19 +32,24 @@ impl BackupControl {
         if let Some(retried) = jobs::admit(&backups, &valid.settings, request)? {
             return Ok(v1::CreateBackupResponse { backup: Some(retried) });
         }
-        let v1::ShardMap { keyspaces, active_version, losses, .. } = self.records.load().await?.map;
-        if valid.settings.continuous {
-            formats::require(active_version, formats::FULLER_RECORDS, "a continuous backup")?;
+        let (map, ring) = (self.records.load().await?.map, &valid.settings.ring);
+        if !ring.is_empty() {
+            formats::require(map.active_version, formats::RINGS, "a backup of a ring")?;
         }
+        if valid.settings.continuous {
+            formats::require(map.active_version, formats::FULLER_RECORDS, "a continuous backup")?;
+        }
+        let ring_id = rings::find(&map, ring).map_err(|why| Fault::invalid("ring", why))?;
+        let losses = ring::losses(&map, ring);
         // A keyspace that is left out already may have been deleted since.
         let mut added = valid.settings.without.clone();
         added.retain(|name| existing.is_none_or(|entry| !entry.settings.without.contains(name)));
-        settings::check_without(&added, &keyspaces)?;
+        settings::check_without(&added, &map.keyspaces, ring_id)?;
         let kept = existing.filter(|entry| entry.settings.continuous || !valid.settings.continuous);
         let created_ms = kept.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
-        let mut created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
+        let mut created_ms = self.check_bucket_on_nodes(&valid, request, created_ms).await?;
         if kept.is_none() {
-            created_ms = self.next_series_ms(&valid.url.to_string(), created_ms).await?;
+            created_ms = self.next_series_ms(ring, &valid.url.to_string(), created_ms).await?;
         }
         let id = self.records.next_operation_id().await?;
         let (creation, now_ms) =
@@ -53,7 +58,7 @@ impl BackupControl {
             let is_new = !backups.entries.contains_key(&valid.settings.name);
             let created = jobs::create(backups, &creation, id, now_ms);
             if is_new {
-                series::inherit_marker(backups, &valid.settings.name, losses.as_ref());
+                series::inherit_marker(backups, &valid.settings.name, &losses);
             }
             created
         });
@@ -62,8 +67,8 @@ impl BackupControl {
 
     /// Returns when the series of a new backup begins. A retired cluster gets none beside earlier
     /// ones, since readers would prefer it to that of a recovery.
-    async fn next_series_ms(&self, url: &str, now_ms: u64) -> Result<u64, Fault> {
-        let (Ok(bucket), Some(map)) = (self.uploader.open(url), self.map.current()) else {
+    async fn next_series_ms(&self, ring: &str, url: &str, now_ms: u64) -> Result<u64, Fault> {
+        let (Ok(bucket), Some(map)) = (self.open_url(ring, url), self.map.current()) else {
             return Ok(now_ms);
         };
         let listed = timeout(LIST_WAIT, catalog::series_of(&*bucket, map.cluster_id())).await;
@@ -85,6 +90,13 @@ impl BackupControl {
         self.listed.send_replace(());
         let backups = self.with_progress(&backups).entries.values().map(Entry::to_backup).collect();
         Ok(v1::ListBackupsResponse { backups })
+    }
+
+    /// Lists the names of a ring's backups.
+    pub(crate) async fn backups_of(&self, ring: &str) -> Result<Vec<String>, Fault> {
+        let backups = self.load_backups().await?;
+        let all = backups.entries.values().map(|entry| &entry.settings);
+        Ok(all.filter(|it| settings::ring_name(it) == ring).map(|it| it.name.clone()).collect())
     }
 
     /// Removes a backup, if it exists, and cancels its running base.
@@ -117,6 +129,9 @@ impl BackupControl {
         let backups = self.with_progress(&self.cached());
         let now_ms = self.records.now_ms();
         let mut warnings = health::warnings(&backups, &self.unreadable.lock(), now_ms);
+        if let Some(map) = self.map.current() {
+            warnings.extend(health::uncovered_rings(&backups, &map));
+        }
         warnings.extend(self.restores.lock().iter().filter_map(health::paused));
         warnings
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use coracle_backup::BucketUrl;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
@@ -19,7 +18,6 @@ use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
-use super::successor::lost_before;
 use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Timeout for fixing a version: half of the minute for which it stays readable.
@@ -77,7 +75,7 @@ impl BackupControl {
         if let Err(why) = self.check_series(entry).await {
             return Ok(Err(Failure::new(why)));
         }
-        let after_loss = self.map.current().map_or(0, |map| lost_before(&map));
+        let after_loss = self.cached_loss(entry)?.lost_before;
         let mut from = entry.chain.base_needed.max(entry.last_version + 1).max(after_loss);
         if entry.settings.continuous && entry.chain.cursor == 0 {
             match self.begin_chain(entry, after_loss).await? {
@@ -86,7 +84,7 @@ impl BackupControl {
             }
         }
         let before = self.select_keyspaces(entry).await?;
-        let fixing = data_plane.fix_version(before.keyspaces.clone(), from);
+        let fixing = data_plane.fix_version(self.ring_id(entry)?, before.keyspaces.clone(), from);
         let unfixed = |why: &str| Failure::new(format!("not all shards fixed a version: {why}"));
         let ring = match timeout(FIX_TIMEOUT, fixing).await {
             Ok(Ok(ring)) => ring,
@@ -98,7 +96,7 @@ impl BackupControl {
         if let Err(failure) = plan::check_selection(&before, &after) {
             return Ok(Err(failure));
         }
-        let reports = self.fresh_node_reports().await?;
+        let reports = self.fresh_node_reports(entry).await?;
         let keyspaces = after.keyspaces.iter().map(|it| it.encode_to_vec().into()).collect();
         let key_id = self.uploader.keys().first_id().unwrap_or_default();
         let without = after.without;
@@ -112,15 +110,16 @@ impl BackupControl {
     async fn begin_chain(&self, entry: &Entry, from: u64) -> Result<Result<u64, Failure>, Fault> {
         // Before a standby can exist. The nodes get the map with the holds.
         self.record_has_deltas().await?;
-        self.renew_holds_on_nodes().await?;
-        let version = match self.started_data_plane()?.fix_version(Vec::new(), from).await {
+        self.renew_holds_on_nodes(entry).await?;
+        let fixing = self.started_data_plane()?.fix_version(self.ring_id(entry)?, Vec::new(), from);
+        let version = match fixing.await {
             Ok(ring) => ring.version,
             Err(fault) => {
                 let why = format!("not all shards fixed a version: {}", fault.message);
                 return Ok(Err(Failure::new(why)));
             }
         };
-        let (keyspaces, fences) = self.records.load_keyspaces().await?;
+        let (keyspaces, fences) = self.records.load_keyspaces(&entry.settings.ring).await?;
         let selected = plan::select(&keyspaces, &entry.settings.without, &fences).keyspaces;
         let chain = chain::begin(version, &selected, &keyspaces);
         let record = |backups: &mut Backups| {
@@ -143,22 +142,24 @@ impl BackupControl {
         if !is_in_doubt {
             return Ok(());
         }
-        let checked = self.recheck_bucket(&url, entry.created_ms).await;
+        let checked = self.recheck_bucket(&url, entry).await;
         checked.map_err(|fault| Failure::new(fault.message))
     }
 
     async fn select_keyspaces(&self, entry: &Entry) -> Result<Selection, RecordsError> {
-        let (keyspaces, restore_fences) = self.records.load_keyspaces().await?;
+        let (keyspaces, restore_fences) = self.records.load_keyspaces(&entry.settings.ring).await?;
         Ok(plan::select(&keyspaces, &entry.settings.without, &restore_fences))
     }
 
-    /// Asks the nodes for their replicas. The observed state lacks how far each has applied.
-    async fn fresh_node_reports(&self) -> Result<BTreeMap<u64, peer::NodeReport>, RecordsError> {
-        let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let probes = self.reachable_members(&map).into_iter().map(|node| async move {
+    /// Asks the ring's nodes for their replicas. The observed state lacks how far each has applied.
+    async fn fresh_node_reports(
+        &self,
+        entry: &Entry,
+    ) -> Result<BTreeMap<u64, peer::NodeReport>, RecordsError> {
+        let probes = self.reachable_in(&entry.settings.ring)?.into_iter().map(|node| async move {
             let probe = Kind::Probe(peer::Probe { node: true, ..Default::default() });
-            let done = self.nodes.send(NodeId(node), probe, PUBLISH_TIMEOUT).await.ok()?;
-            Some((node, peer::NodeReport::decode(done.body).ok()?))
+            let done = self.nodes.send(node, probe, PUBLISH_TIMEOUT).await.ok()?;
+            Some((node.0, peer::NodeReport::decode(done.body).ok()?))
         });
         Ok(join_all(probes).await.into_iter().flatten().collect())
     }

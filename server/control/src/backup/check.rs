@@ -1,10 +1,10 @@
-//! Checks, before a backup is recorded, that every reachable node can write to its bucket. Some
-//! attempts check again that the nodes share the folder and the key.
+//! Checks, before a backup is recorded, that every reachable node of its ring can write to its
+//! bucket. Some attempts check again that the nodes share the folder and the key.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_backup::{BucketUrl, layout};
+use coracle_backup::{Bucket, BucketUrl, layout};
 use coracle_proto::peer;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
@@ -16,8 +16,9 @@ use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::key_name;
+use super::record::Entry;
+use super::settings::ValidSettings;
 use super::state::{BackupControl, BucketCheck};
-use crate::node_backup::Uploader;
 use crate::nodes::Nodes;
 
 /// Time for which one request waits for a check. With the writes that follow, it fits the timeout
@@ -37,10 +38,11 @@ impl BackupControl {
     /// the one of an earlier try of the same request.
     pub(super) async fn check_bucket_on_nodes(
         &self,
-        url: &BucketUrl,
+        valid: &ValidSettings,
         request: u64,
         created_ms: u64,
     ) -> Result<u64, Fault> {
+        let (url, ring) = (&valid.url, &valid.settings.ring);
         let key = (url.to_string(), request);
         let check = {
             let mut checks = self.checks.lock();
@@ -52,7 +54,7 @@ impl BackupControl {
                     return Err(Fault::new(Reason::Overloaded, message));
                 }
                 None => {
-                    let result = self.new_check(url, created_ms)?.run().boxed().shared();
+                    let result = self.new_check(ring, url, created_ms)?.run().boxed().shared();
                     let check = BucketCheck { began: Instant::now(), created_ms, result };
                     checks.insert(key.clone(), check.clone());
                     check
@@ -71,23 +73,26 @@ impl BackupControl {
     }
 
     /// Checks that the nodes that can write to a recorded backup's URL still agree.
-    pub(super) async fn recheck_bucket(
-        &self,
-        url: &BucketUrl,
-        created_ms: u64,
-    ) -> Result<(), Fault> {
-        let check = Check { is_recheck: true, ..self.new_check(url, created_ms)? };
-        check.run().boxed().await
+    pub(super) async fn recheck_bucket(&self, url: &BucketUrl, entry: &Entry) -> Result<(), Fault> {
+        let check = self.new_check(&entry.settings.ring, url, entry.created_ms)?;
+        Check { is_recheck: true, ..check }.run().boxed().await
     }
 
-    fn new_check(&self, url: &BucketUrl, created_ms: u64) -> Result<Check, RecordsError> {
+    fn new_check(
+        &self,
+        ring: &str,
+        url: &BucketUrl,
+        created_ms: u64,
+    ) -> Result<Check, RecordsError> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         let (_, local) = self.identity_store.identity().ok_or(RecordsError::NoMap)?;
-        let others = self.reachable_members(&map).into_iter().filter(|node| *node != local.0);
+        let others = self.reachable_in(ring)?.into_iter().filter(|node| *node != local);
+        let first = self.is_inside(ring).then_some(local);
         Ok(Check {
             agents: self.nodes.clone(),
-            uploader: self.uploader.clone(),
-            nodes: [local.0].into_iter().chain(others).collect(),
+            bucket: self.open_url(ring, &url.to_string()).ok(),
+            controller: (local.0, self.uploader.keys().first_id().unwrap_or_default()),
+            nodes: first.into_iter().chain(others).map(|node| node.0).collect(),
             url: url.clone(),
             series: layout::series(created_ms, map.cluster_id()),
             tag: self.records.new_request_id(),
@@ -99,8 +104,11 @@ impl BackupControl {
 /// One check. It borrows nothing, so that it can outlast a request.
 struct Check {
     agents: Arc<Nodes>,
-    uploader: Arc<Uploader>,
-    /// This node, then the others.
+    /// For deleting the probes.
+    bucket: Option<Arc<dyn Bucket>>,
+    /// This node and the id of its key, with which it seals manifests even from outside the ring.
+    controller: (u64, String),
+    /// This node if it is inside the ring, then the others.
     nodes: Vec<u64>,
     url: BucketUrl,
     series: String,
@@ -112,7 +120,7 @@ struct Check {
 impl Check {
     async fn run(self) -> Result<(), Fault> {
         let result = self.write_and_read().await;
-        if let Ok(bucket) = self.uploader.open(&self.url.to_string()) {
+        if let Some(bucket) = &self.bucket {
             let probes: Vec<String> = self.nodes.iter().map(|node| self.probe(*node)).collect();
             let deletes = join_all(probes.iter().map(|probe| bucket.delete(probe)));
             let _ = timeout(CLEANUP_TIMEOUT, deletes).await;
@@ -126,7 +134,7 @@ impl Check {
 
     async fn write_and_read(&self) -> Result<(), Fault> {
         // One node creates a folder alone: the others copy its permissions, which it sets last.
-        let (first, rest) = self.nodes.split_at(usize::from(self.url.is_folder()));
+        let (first, rest) = self.nodes.split_at(self.nodes.len().min(self.url.is_folder().into()));
         let mut writes = join_all(first.iter().map(|&node| self.ask(node, None))).await;
         writes.extend(join_all(rest.iter().map(|&node| self.ask(node, None))).await);
         let mut keys = Vec::new();
@@ -135,8 +143,15 @@ impl Check {
                 keys.extend(written?.map(|checked| (node, checked.key_id)));
             }
         }
-        if !self.is_recheck || self.uploader.keys().is_empty() {
-            check_same_key(&keys)?;
+        if keys.is_empty() && !self.is_recheck {
+            let message = format!(
+                "the controller reaches no node of the ring, so none has checked {}: coracle doctor",
+                self.url
+            );
+            return Err(Fault::new(Reason::NoQuorum, message));
+        }
+        if !self.is_recheck || self.controller.1.is_empty() {
+            check_same_key(&[std::slice::from_ref(&self.controller), keys.as_slice()].concat())?;
         }
         // A cloud bucket is the same for all nodes, which need not be allowed to read it.
         if !self.url.is_folder() || keys.len() < 2 {

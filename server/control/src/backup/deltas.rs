@@ -28,11 +28,11 @@ use super::part::{RETRY_PAUSE, Written, discard, unusable};
 use super::parts::{Failures, Parts};
 use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
+use super::ring;
 use super::rival::{self, Cursors, LOOK_WAIT};
 use super::settings::holds_user_data;
 use super::span::{Forecast, Sizes};
 use super::state::BackupControl;
-use crate::members::members;
 
 /// Interval between rounds. With a round's own duration, it bounds the writes that a backup lacks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -83,9 +83,11 @@ enum Round {
 }
 
 impl BackupControl {
-    /// Writes deltas until it is dropped. Returns only if it cannot begin.
+    /// Writes deltas until it is dropped. Returns only if it cannot begin, or if the controller
+    /// has entered or left the ring.
     pub(super) async fn write_deltas(&self, entry: &Entry) -> Result<(), Fault> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let was_inside = self.is_inside(&entry.settings.ring);
         let bucket = self.open_bucket(entry).inspect_err(|why| self.note_delta_error(entry, why));
         let bucket = bucket.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
         let series = entry.series(map.cluster_id());
@@ -101,7 +103,7 @@ impl BackupControl {
             failures: Failures::default(),
         };
         let mut idle_until = Instant::now();
-        loop {
+        while self.is_inside(&entry.settings.ring) == was_inside {
             let began = Instant::now();
             let round = match self.delta_round(entry, &mut to, began < idle_until).await {
                 Ok(round) => round,
@@ -123,10 +125,11 @@ impl BackupControl {
                 tracing::info!(backup = entry.settings.name, "deltas are written again");
             }
             if round != Round::Backlog {
-                let pause = self.map.current().map_or(INTERVAL, |map| interval(&map));
+                let pause = self.map.current().map_or(INTERVAL, |map| interval(&map, entry));
                 sleep_until(began + pause).await;
             }
         }
+        Ok(())
     }
 
     /// Writes one delta and records it. With `may_skip`, it first asks whether anything changed.
@@ -151,7 +154,8 @@ impl BackupControl {
         self.check_destination(entry, to).await?;
         self.look_at_series(entry, to).await?;
         let from = entry.chain.cursor;
-        let fixed = self.started_data_plane()?.fix_version(Vec::new(), from + 1).await?.version;
+        let (plane, ring) = (self.started_data_plane()?, self.ring_id(entry)?);
+        let fixed = plane.fix_version(ring, Vec::new(), from + 1).await?.version;
         let (mut next, selection, all) = self.follow_keyspaces(entry, fixed).await?;
         let (name, written) = self.write_changes(entry, to, &mut next, fixed).await?;
         // Only now, since a recovery may have replaced a shard while it was read.
@@ -166,7 +170,7 @@ impl BackupControl {
             0 => Round::Empty,
             _ => Round::Written,
         };
-        let state = self.delta_state(&next, selection, &all, name.to).await?;
+        let state = self.delta_state(entry, &next, selection, &all, name.to).await?;
         let (inline, files) = (written.inline.into(), written.files);
         let delta = NewDelta { name, begins: from == next.began, state, inline, files };
         if Mutant::RecordsCursorEarly.enabled() {
@@ -202,7 +206,7 @@ impl BackupControl {
         let sizes = Sizes::of(map.active_version(), self.uploader.has_small_deltas());
         let (from, random) = (next.cursor, self.uploader.salt()[0]);
         let logged = chain::read_after(next).into_keys().collect();
-        let arcs = self.started_feed()?.changed(logged, from).await?;
+        let arcs = self.changed_arcs(entry, logged, from).await?;
         let mut name = DeltaName { from, to: to.forecast.end((from, fixed), &sizes, random) };
         let mut expected_bytes = to.forecast.bytes(name);
         let (bucket, failures) = (&*to.bucket, &to.failures);
@@ -300,21 +304,21 @@ impl BackupControl {
     /// Returns whether no key, keyspace, erasure or grant has changed since the cursor.
     async fn is_unchanged(&self, entry: &Entry, to: &Destination) -> Result<bool, Fault> {
         let (next, selection, all) = self.follow_keyspaces(entry, entry.chain.cursor).await?;
-        let state = self.delta_state(&next, selection, &all, next.cursor).await?;
+        let state = self.delta_state(entry, &next, selection, &all, next.cursor).await?;
         if next != entry.chain || to.state != Some(state) {
             return Ok(false);
         }
         let logged = chain::read_after(&next).into_keys().collect();
-        Ok(self.started_feed()?.changed(logged, next.cursor).await?.is_empty())
+        Ok(self.changed_arcs(entry, logged, next.cursor).await?.is_empty())
     }
 
-    /// Reads the keyspaces. Returns the chain that follows them, those of the backup, and all.
+    /// Reads the ring's keyspaces. Returns the chain that follows them, those of the backup, and all.
     async fn follow_keyspaces(
         &self,
         entry: &Entry,
         fixed: u64,
     ) -> Result<(DeltaChain, Selection, Vec<v1::Keyspace>), Fault> {
-        let (all, restore_fences) = self.records.load_keyspaces().await?;
+        let (all, restore_fences) = self.records.load_keyspaces(&entry.settings.ring).await?;
         let selection = plan::select(&all, &entry.settings.without, &restore_fences);
         let versions = (fixed, entry.base_version());
         let next = chain::follow(&entry.chain, &selection.keyspaces, &all, versions);
@@ -340,6 +344,7 @@ impl BackupControl {
     /// Builds what a restore to the version `to` needs besides the changes.
     async fn delta_state(
         &self,
+        entry: &Entry,
         chain: &DeltaChain,
         selection: Selection,
         all: &[v1::Keyspace],
@@ -368,6 +373,7 @@ impl BackupControl {
         Ok(State {
             cluster_id: map.cluster_id().to_owned(),
             hash_seed: map.hash_seed(),
+            ring: ring::entry(&map, ring::named(&map, &entry.settings.ring)?),
             keyspaces,
             logged,
             without,
@@ -421,9 +427,10 @@ fn sequel_wait(delta: DeltaName, is_idle: bool, now_ms: u64) -> Duration {
     pace.saturating_sub(Duration::from_millis(now_ms.saturating_sub(to_ms))) + SEQUEL_WAIT
 }
 
-/// Returns the interval between rounds in a cluster of this size.
-fn interval(map: &ShardMap) -> Duration {
-    let per_node = map.shards().len() / members(map).len().max(1);
+/// Returns the interval between rounds in a ring of this size.
+fn interval(map: &ShardMap, entry: &Entry) -> Duration {
+    let Some(own) = map.ring_named(&entry.settings.ring) else { return INTERVAL };
+    let per_node = own.shards().len() / ring::bucket_nodes(map, own).len().max(1);
     INTERVAL.max(SHARD_INTERVAL * per_node as u32)
 }
 

@@ -3,14 +3,17 @@
 use bytes::Bytes;
 use coracle_proto::peer;
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::RingId;
 use futures_util::future::BoxFuture;
 
 /// This node's access to the change logs of all shards.
 pub trait ChangeFeed: Send + Sync + 'static {
     /// Returns arcs that together hold every change of `keyspaces` above the version `after` that
     /// was applied before the call. They do not overlap. This costs a quiet shard no log entry.
+    /// It polls only the shards of `ring`, and fails if this node's map lacks that.
     fn changed(
         &self,
+        ring: RingId,
         keyspaces: Vec<u32>,
         after: u64,
     ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>>;
@@ -25,8 +28,9 @@ pub trait ChangeFeed: Send + Sync + 'static {
         keys_only: bool,
     ) -> BoxFuture<'static, Result<peer::ChangesResponse, Fault>>;
 
-    /// Updates the holds of the shards that this node leads, without waiting for their next round.
-    fn renew_holds(&self) -> BoxFuture<'static, Result<(), Fault>>;
+    /// Updates the holds of a ring's shards that this node leads, without waiting for their next
+    /// round.
+    fn renew_holds(&self, ring: RingId) -> BoxFuture<'static, Result<(), Fault>>;
 }
 
 /// The keys of one keyspace in one arc.

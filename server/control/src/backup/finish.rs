@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::attempt::{BLOCKED_MAX, base_folder, key_name};
 use super::jobs::{self, Failure, same_backup};
 use super::record::{Backups, Entry};
+use super::ring;
 use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
-use crate::members::members;
 use crate::records::Records;
 
 /// First and longest pause after a failed put of a manifest. It doubles in between.
@@ -59,11 +59,12 @@ impl BackupControl {
         let StoredAttempt { plan, mut arcs } = stored;
         arcs.sort_by_key(|arc| arc.start);
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let own = ring::named(&map, &entry.settings.ring)?;
         // Erasures are read last, so that a restore repeats those that ran during the upload too.
         let (mut policy, _) = self.records.load_policy().await?;
         let erasures = self.all_erasures().await?;
         // The others that are left out are partly restored, and must not come back empty and open.
-        let (mut omitted, _) = self.records.load_keyspaces().await?;
+        let (mut omitted, _) = self.records.load_keyspaces(&entry.settings.ring).await?;
         let requested = &entry.settings.without;
         omitted.retain(|it| plan.without.contains(&it.name) && requested.contains(&it.name));
         // The record may still have entries of a deleted keyspace, under its successor's name.
@@ -77,8 +78,9 @@ impl BackupControl {
             completed_at_ms: self.records.now_ms(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             hash_seed: map.hash_seed(),
-            replicas: map.replicas() as u32,
-            nodes: members(&map).len() as u32,
+            ring: ring::entry(&map, own),
+            replicas: ring::voters(&map, own),
+            nodes: ring::bucket_nodes(&map, own).len() as u32,
             keyspaces,
             without: plan.without,
             omitted,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_proto::shard_map::{Ring, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_server_base::metrics::{Family, Gauge, Metrics};
@@ -10,6 +11,7 @@ use coracle_server_base::rounds::Rounds;
 use coracle_server_planner::operations_record::has_ended;
 
 use super::record::{Backups, Entry};
+use super::settings::ring_name;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -39,6 +41,25 @@ pub(super) fn warnings(
         warnings.extend(gap(entry));
     }
     warnings
+}
+
+/// Returns a warning for each ring that has keyspaces but no backup, if another ring has one. The
+/// operator may take that for a backup of the whole cluster.
+pub(super) fn uncovered_rings(backups: &Backups, map: &ShardMap) -> Vec<v1::NodeProblem> {
+    let live = backups.entries.values().filter(|it| !it.is_superseded());
+    let covered: Vec<&str> = live.map(|it| ring_name(&it.settings)).collect();
+    let is_uncovered = |ring: &Ring<'_>| {
+        !covered.is_empty()
+            && !covered.contains(&ring.name())
+            && ring.keyspaces().any(|it| it.id != SYSTEM_KEYSPACE && !it.is_deleted())
+    };
+    let warning = |name: &str| {
+        let detail =
+            format!("ring {name} has keyspaces but no backup; the other backups do not cover it");
+        let next = format!("coracle backup create NAME --ring {name} --to URL --every 1d");
+        problem("ring_without_backup", detail, next)
+    };
+    map.rings().filter(is_uncovered).map(|ring| warning(ring.name())).collect()
 }
 
 fn behind(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {

@@ -10,13 +10,13 @@ use coracle_proto::{peer, v1};
 use v1::OperationState;
 
 use super::record::{AttemptId, Backups, Entry};
-use super::settings::ValidSettings;
+use super::settings::{ValidSettings, ring_name};
 use super::state::Progress;
 
 /// Maximum backups. With the limits of their settings, they fill less than half of one value.
 /// Beyond: `CONFLICT`.
 const BACKUPS_MAX: usize = 32;
-/// Maximum continuous backups. Each reads every change of the ring. Beyond: `CONFLICT`.
+/// Maximum continuous backups of a ring. Each reads every change of it. Beyond: `CONFLICT`.
 const CONTINUOUS_MAX: usize = 2;
 /// Ended jobs to keep, besides each backup's latest and complete one. Older ones are dropped.
 const ENDED_MAX: usize = 16;
@@ -78,11 +78,23 @@ pub(super) fn admit(
     request: u64,
 ) -> Result<Option<v1::Backup>, Fault> {
     let (name, conflict) = (&settings.name, |why: String| Err(Fault::new(Reason::Conflict, why)));
-    let others = backups.entries.iter().filter(|(of, it)| *of != name && it.settings.continuous);
-    if settings.continuous && others.count() >= CONTINUOUS_MAX {
+    let all = || backups.entries.values().map(|entry| &entry.settings);
+    if let Some(existing) = all().find(|it| it.name == *name && it.ring != settings.ring) {
+        let ring = ring_name(existing);
         return conflict(format!(
-            "the cluster has {CONTINUOUS_MAX} continuous backups, the maximum: end one, which \
-             keeps its objects: coracle backup end NAME"
+            "backup {name} exists and covers ring {ring}, which never changes: add --ring {ring}, \
+             which needs a current program, or choose another name"
+        ));
+    }
+    let others = all().filter(|it| it.name != *name && it.continuous && it.ring == settings.ring);
+    if settings.continuous && others.count() >= CONTINUOUS_MAX {
+        let owner = match all().all(|it| it.ring.is_empty()) {
+            true => "the cluster".to_owned(),
+            false => format!("ring {}", ring_name(settings)),
+        };
+        return conflict(format!(
+            "{owner} has {CONTINUOUS_MAX} continuous backups, the maximum: end one, which keeps \
+             its objects: coracle backup end NAME"
         ));
     }
     let Some(entry) = backups.entries.get(name) else {

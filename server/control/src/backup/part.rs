@@ -4,7 +4,7 @@
 //! holds two files and a few pages in memory. While the bucket is away, it waits and reads no more.
 //! Its files have a new tag, and mean nothing until the controller lists them in a delta.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_storage_env::exec::Exec;
 use futures_util::future::{join_all, try_join};
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +25,8 @@ use crate::node_backup::Uploader;
 
 /// Parts of one delta that a node writes at a time, each on one core.
 pub(super) const NODE_PARTS_MAX: usize = 4;
-/// Backups whose parts a node writes at a time for the controller: as many as may be continuous.
-/// Beyond their parts it refuses, and the controller repeats the part elsewhere.
+/// Backups whose parts a node writes at a time for the controller: as many as may be continuous
+/// in a ring. Beyond their parts it refuses, and the controller repeats the part elsewhere.
 const BACKUPS_MAX: usize = 2;
 /// Pause after a failed round or put.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -80,14 +79,12 @@ pub(crate) struct PartServer {
     uploader: Arc<Uploader>,
     exec: Arc<dyn Exec>,
     running: Semaphore,
-    /// The latest buckets by URL, which keep their connections and credentials between deltas.
-    buckets: Mutex<BTreeMap<String, Arc<dyn Bucket>>>,
 }
 
 impl PartServer {
     pub(crate) fn new(uploader: Arc<Uploader>, exec: Arc<dyn Exec>) -> PartServer {
         let running = Semaphore::new(BACKUPS_MAX * NODE_PARTS_MAX);
-        PartServer { uploader, exec, running, buckets: Mutex::default() }
+        PartServer { uploader, exec, running }
     }
 
     /// Writes a part into files, within its timeout.
@@ -97,7 +94,7 @@ impl PartServer {
         part: peer::WritePart,
     ) -> Result<peer::PartWritten, String> {
         let _running = self.running.try_acquire().map_err(|_| "it is busy with other parts")?;
-        let bucket = self.open(&part.url)?;
+        let bucket = self.uploader.open_kept(&part.url)?;
         let writer = PartWriter {
             part: &part,
             inline_bytes_max: None,
@@ -117,19 +114,6 @@ impl PartServer {
             gone: gone.into_iter().collect(),
             quiet_upto,
         })
-    }
-
-    fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, String> {
-        let mut buckets = self.buckets.lock();
-        if let Some(bucket) = buckets.get(url) {
-            return Ok(bucket.clone());
-        }
-        if buckets.len() >= BACKUPS_MAX {
-            buckets.clear();
-        }
-        let bucket = self.uploader.open(url)?;
-        buckets.insert(url.to_owned(), bucket.clone());
-        Ok(bucket)
     }
 }
 
@@ -209,8 +193,7 @@ impl PartWriter<'_> {
             bytes += page.iter().map(Change::bytes).sum::<u64>();
             pages.pending.extend(page);
         }
-        let (part, random) = (self.part, self.uploader.salt());
-        let tag = u64::from_le_bytes(std::array::from_fn(|at| random[at]));
+        let (part, tag) = (self.part, self.uploader.tag());
         let name = |number| layout::change_file(&part.series, part.from, part.to, tag, number);
         let mut built = self.build(name(0), pages).await?;
         while let Some((stored, file)) = built {

@@ -1,4 +1,4 @@
-//! Runs the parts of one delta, on the controller and on other nodes, and collects their files.
+//! Runs the parts of one delta, on the nodes of its ring, and collects their files.
 //!
 //! A part that fails, or that another node does not finish in time, is repeated once under a new
 //! tag. Only the answer of one attempt counts, so a late writer merely leaves files behind.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_backup::Bucket;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, PartArc, WritePart};
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
 use coracle_proto::shard_map::{NodeId, ShardMap};
 use coracle_server_planner::record_set::RecordsError;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::part::{NODE_PARTS_MAX, PartWriter, Written, discard, unusable};
 use super::record::Entry;
+use super::ring;
 use super::span::Sizes;
 use super::state::BackupControl;
 use super::writers::{Part, Writers};
@@ -55,7 +56,8 @@ impl Parts<'_> {
     ) -> Result<Written, Fault> {
         let map = self.control.map.current().ok_or(RecordsError::NoMap)?;
         let writers = self.writers(&map)?;
-        let with_leader = |arc: PartArc| (map.locate(Position(arc.start)).leader, arc);
+        let own = ring::named(&map, &self.entry.settings.ring)?;
+        let with_leader = |arc: PartArc| (own.locate(Position(arc.start)).leader, arc);
         let arcs = std::mem::take(&mut whole.arcs).into_iter().map(with_leader).collect();
         let parts = writers.divide(arcs, expected_bytes.div_ceil(self.sizes.part));
         let is_sole = parts.len() == 1;
@@ -86,13 +88,25 @@ impl Parts<'_> {
         Ok(all)
     }
 
-    fn writers(&self, map: &ShardMap) -> Result<Writers, RecordsError> {
+    fn writers(&self, map: &ShardMap) -> Result<Writers, Fault> {
         let (_, controller) = self.control.identity_store.identity().ok_or(RecordsError::NoMap)?;
-        let reachable = self.control.reachable_members(map).into_iter().map(NodeId);
+        let ring = &self.entry.settings.ring;
+        let is_inside = self.control.is_inside(ring) || Mutant::InlinesForeignDelta.enabled();
+        let reachable = self.control.reachable_in(ring)?;
         let mut failures = self.failures.lock();
         failures.retain(|_, failed_at| failed_at.elapsed() < AVOID_TIME);
-        let healthy: Vec<NodeId> = reachable.filter(|it| !failures.contains_key(it)).collect();
-        Ok(Writers::choose(controller, &healthy, map.active_version()))
+        let mut healthy = reachable.clone();
+        healthy.retain(|node| !failures.contains_key(node));
+        if is_inside {
+            return Ok(Writers::choose(controller, &healthy, map.active_version()));
+        }
+        // An outage of the bucket fails them all, and the deltas must go on as soon as it ends.
+        let mut oldest_first = reachable;
+        oldest_first.sort_by_key(|node| failures.get(node).copied());
+        Writers::among(healthy).or_else(|| Writers::among(oldest_first)).ok_or_else(|| {
+            let message = "the controller reaches no node of the ring: coracle doctor";
+            Fault::new(Reason::NoQuorum, message)
+        })
     }
 
     /// Writes a part on `node`, or else on its substitute.

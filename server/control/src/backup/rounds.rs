@@ -21,7 +21,7 @@ use super::plan::check_not_deleted;
 use super::record::{AttemptId, Backups, Entry};
 use super::state::BackupControl;
 use super::store::{planned_keyspaces, put_arc};
-use crate::members::{members, serving_nodes};
+use crate::members::serving_nodes;
 
 /// Timeout of one node's report, which it builds from memory.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -141,6 +141,10 @@ impl BackupControl {
         let sequence = (self.nodes.commands.local_node().start_count << ROUND_BITS) + round;
         let exchanges = uploads.into_iter().map(|(node, uploads)| async move {
             let is_empty = uploads.is_empty();
+            // The round would wait for a ring that is cut off, and with it the bases of the others.
+            if map.has_rings() && !self.nodes.commands.has_contact_with(NodeId(node)) {
+                return (node, is_empty, Err("the controller has no contact with it".to_owned()));
+            }
             let update = peer::UploadUpdate { term: self.term.number, sequence, uploads };
             let asked = self.nodes.ask(NodeId(node), Kind::UploadUpdate(update), REPORT_TIMEOUT);
             (node, is_empty, asked.await)
@@ -191,12 +195,5 @@ impl BackupControl {
     ) -> Result<(), Fault> {
         let now_ms = self.records.now_ms();
         self.change_backups(|backups| jobs::fail(backups, id, failure, now_ms)).await
-    }
-
-    /// Lists the nodes that have not left the cluster and are in contact with this one.
-    pub(super) fn reachable_members(&self, map: &ShardMap) -> Vec<u64> {
-        let nodes =
-            members(map).into_iter().filter(|node| self.nodes.commands.has_contact_with(*node));
-        nodes.map(|node| node.0).collect()
     }
 }

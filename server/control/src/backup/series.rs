@@ -75,9 +75,9 @@ pub(super) fn begin(
     }
 }
 
-/// Gives a new backup the marker that is due at its URL. If there is none but the cluster has lost
+/// Gives a new backup the marker that is due at its URL. If there is none but its ring has lost
 /// writes, the recovery may not have known an earlier backup there, so the marker names no series.
-pub(super) fn inherit_marker(backups: &mut Backups, name: &str, losses: Option<&v1::Losses>) {
+pub(super) fn inherit_marker(backups: &mut Backups, name: &str, losses: &v1::Losses) {
     let Some(entry) = backups.entries.get_mut(name) else { return };
     let is_earlier = |it: &Entry| it.job.url == entry.job.url && !it.is_superseded();
     if let Some(at) = backups.owing.iter().position(is_earlier) {
@@ -85,7 +85,7 @@ pub(super) fn inherit_marker(backups: &mut Backups, name: &str, losses: Option<&
         entry.created_ms = entry.created_ms.max(earlier.created_ms);
         // The nodes have just checked the folder, so an empty one lacks no mount.
         entry.marker = earlier.marker.map(|due| peer::DueMarker { has_base: false, ..due });
-    } else if let Some(losses) = losses.filter(|it| it.lost_before != 0 && !it.nodes.is_empty()) {
+    } else if losses.lost_before != 0 && !losses.nodes.is_empty() {
         let (kept_upto, lost_before) = (losses.kept_upto, losses.lost_before);
         entry.marker = Some(peer::DueMarker { kept_upto, lost_before, ..Default::default() });
     }

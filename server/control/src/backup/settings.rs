@@ -1,6 +1,7 @@
 //! Validates a backup's settings.
 
 use coracle_backup::BucketUrl;
+use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::limits::check_keyspace_name;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, SYSTEM_KEYSPACE};
@@ -16,7 +17,8 @@ pub(super) const WITHOUT_MAX: usize = 128;
 /// Valid settings.
 #[derive(Debug, Clone)]
 pub(super) struct ValidSettings {
-    /// The settings, with the URL in its canonical form and `without` sorted.
+    /// The settings, with the URL in its canonical form, `without` sorted, and no name for the ring
+    /// `default`.
     pub(super) settings: v1::BackupSettings,
     /// The backup's URL, including its name.
     pub(super) url: BucketUrl,
@@ -49,15 +51,35 @@ pub(super) fn validate(mut settings: v1::BackupSettings) -> Result<ValidSettings
         return Err(Fault::new(Reason::TooLarge, message));
     }
     settings.url = parent.to_string();
+    if settings.ring == DEFAULT_RING {
+        settings.ring.clear();
+    }
     Ok(ValidSettings { settings, url })
 }
 
-/// Refuses to leave out a keyspace that does not exist: a misspelled name would copy its data.
-pub(super) fn check_without(without: &[String], keyspaces: &[v1::Keyspace]) -> Result<(), Fault> {
-    let exists = |name: &str| keyspaces.iter().any(|it| holds_user_data(it) && it.name == name);
-    let Some(unknown) = without.iter().find(|name| !exists(name)) else { return Ok(()) };
-    let message = format!("there is no keyspace named {unknown} to leave out: coracle keyspace ls");
-    Err(Fault::new(Reason::UnknownKeyspace, message))
+/// Refuses to leave out a keyspace that the ring lacks: a misspelled name would copy its data.
+pub(super) fn check_without(
+    without: &[String],
+    keyspaces: &[v1::Keyspace],
+    ring: u64,
+) -> Result<(), Fault> {
+    for name in without {
+        let message = match keyspaces.iter().find(|it| holds_user_data(it) && it.name == *name) {
+            Some(keyspace) if keyspace.ring == ring => continue,
+            Some(_) => format!(
+                "keyspace {name} is in another ring, which the backup does not cover: drop it from \
+                 --without"
+            ),
+            None => format!("there is no keyspace named {name} to leave out: coracle keyspace ls"),
+        };
+        return Err(Fault::new(Reason::UnknownKeyspace, message));
+    }
+    Ok(())
+}
+
+/// Returns the name of a backup's ring for messages.
+pub(super) fn ring_name(settings: &v1::BackupSettings) -> &str {
+    if settings.ring.is_empty() { DEFAULT_RING } else { &settings.ring }
 }
 
 /// Returns false for the system keyspace and for deleted ones.
@@ -104,9 +126,11 @@ mod tests {
     #[test]
     fn only_existing_keyspaces_can_be_left_out() {
         let keyspaces = [keyspace(SYSTEM_KEYSPACE.0, "system"), keyspace(5, "cache")];
-        let check = |name: &str| check_without(&[name.to_owned()], &keyspaces);
+        let check = |name: &str| check_without(&[name.to_owned()], &keyspaces, 0);
         assert!(check("cache").is_ok());
         assert_eq!(check("cahce").unwrap_err().reason, Reason::UnknownKeyspace);
         assert!(check("system").is_err());
+        let foreign = check_without(&["cache".to_owned()], &keyspaces, 7).unwrap_err();
+        assert!(foreign.message.contains("in another ring"), "{foreign}");
     }
 }

@@ -4,20 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_backup::Bucket;
-use coracle_proto::reason::Fault;
-use coracle_proto::v1;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{NodeId, RingId};
+use coracle_proto::{peer, v1};
 use coracle_raft::host::Host;
 use coracle_server_base::metrics::Metrics;
 use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::record_set::RecordsError;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::feed::ChangeFeed;
+use super::feed::{ChangeFeed, KeyspaceArc};
 use super::jobs::shortened;
 use super::record::{Backups, Entry};
+use super::relay::Relay;
+use super::ring;
 use crate::interfaces::{DataPlane, IdentityStore};
 use crate::leadership::Term;
 use crate::node_backup::Uploader;
@@ -36,6 +40,7 @@ pub struct BackupControl {
     pub(super) exec: Arc<dyn Exec>,
     pub(super) uploader: Arc<Uploader>,
     pub(super) metrics: Arc<Metrics>,
+    relay: Arc<Relay>,
     /// Why the latest delta or the due marker failed, by the backup's name.
     pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
     /// The cluster that has taken over, once a backup's work has met its marker.
@@ -59,6 +64,7 @@ pub struct BackupControl {
 impl BackupControl {
     /// Creates it for a controller that has read no record yet.
     pub(crate) fn new(parts: &ControlParts, nodes: Arc<Nodes>, term: Term) -> BackupControl {
+        let relay = Relay::new(nodes.clone(), parts.map.clone(), parts.uploader.clone());
         BackupControl {
             term,
             host: parts.host.clone(),
@@ -69,6 +75,7 @@ impl BackupControl {
             exec: parts.exec.clone(),
             uploader: parts.uploader.clone(),
             metrics: parts.metrics.clone(),
+            relay: Arc::new(relay),
             delta_errors: Mutex::default(),
             met_successor: Mutex::default(),
             record: watch::Sender::new(Arc::default()),
@@ -99,9 +106,54 @@ impl BackupControl {
         self.record.borrow().clone()
     }
 
+    /// Returns the id of a backup's ring.
+    pub(super) fn ring_id(&self, entry: &Entry) -> Result<RingId, RecordsError> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        Ok(ring::named(&map, &entry.settings.ring)?.id())
+    }
+
+    /// Lists the nodes that use the buckets of a ring, and are in contact with this one.
+    pub(super) fn reachable_in(&self, ring: &str) -> Result<Vec<NodeId>, RecordsError> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        Ok(ring::reachable(&map, ring::named(&map, ring)?, &*self.nodes.commands))
+    }
+
+    /// Returns whether this node is one of those that use the buckets of a ring.
+    pub(super) fn is_inside(&self, ring: &str) -> bool {
+        let Some(map) = self.map.current() else { return ring.is_empty() };
+        let Some(ring) = map.ring_named(ring) else { return false };
+        let is_local = |node: NodeId| self.identity_store.is_local(node);
+        !map.has_rings() || ring::bucket_nodes(&map, ring).into_iter().any(is_local)
+    }
+
     pub(super) fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
-        let opened = self.uploader.open(&entry.job.url);
-        opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
+        self.open_url(&entry.settings.ring, &entry.job.url)
+    }
+
+    /// Opens a bucket of a ring: on this node if that is inside, and otherwise through the relay.
+    pub(super) fn open_url(&self, ring: &str, url: &str) -> Result<Arc<dyn Bucket>, String> {
+        let opened = match self.is_inside(ring) {
+            true => self.uploader.open(url),
+            false => self.relay.open(ring, url),
+        };
+        opened.map_err(|why| format!("the controller cannot use {url}: {why}"))
+    }
+
+    /// Asks the feed where a backup's ring has changes. The keys in the shards' answers reach this
+    /// node only if it is inside.
+    pub(super) async fn changed_arcs(
+        &self,
+        entry: &Entry,
+        keyspaces: Vec<u32>,
+        after: u64,
+    ) -> Result<Vec<KeyspaceArc>, Fault> {
+        let (name, ring) = (&entry.settings.ring, self.ring_id(entry)?);
+        if self.is_inside(name) {
+            return self.started_feed()?.changed(ring, keyspaces, after).await;
+        }
+        let found = self.relay.changed(name, peer::FindChanges { ring: ring.0, keyspaces, after });
+        let failed = |why| Fault::new(Reason::NoQuorum, format!("cannot look for changes: {why}"));
+        found.await.map_err(failed)
     }
 
     /// Refuses to write in plain text to a backup that is encrypted.

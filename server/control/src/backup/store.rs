@@ -20,7 +20,7 @@ use coracle_backup::manifest::ArcEntry;
 use coracle_proto::limits::BATCH_OPERATIONS_MAX;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::SYSTEM_KEYSPACE;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use coracle_raft::command::{Change, Condition, Operation};
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::record_set::RecordsError;
@@ -121,14 +121,18 @@ impl BackupControl {
 }
 
 impl Records {
-    /// Returns the URLs of the backups in the local meta replica, which needs no quorum and may be
-    /// stale. It is empty if there is no replica, or if that does not answer.
-    pub fn local_backup_urls(&self) -> BoxFuture<'_, Vec<String>> {
+    /// Returns the URL and the ring of each backup in the local meta replica, which needs no quorum
+    /// and may be stale. It is empty if there is no replica, or if that does not answer.
+    pub fn local_backup_urls(&self) -> BoxFuture<'_, Vec<(String, String)>> {
         Box::pin(async move {
             let Ok(group) = self.meta_group() else { return Vec::new() };
             let read = group.read_local(0, Instant::now() + LOCAL_READ_TIMEOUT, read_backups).await;
             let backups = read.ok().and_then(Result::ok).unwrap_or_default();
-            backups.entries.into_values().map(|entry| entry.job.url).collect()
+            backups
+                .entries
+                .into_values()
+                .map(|entry| (entry.job.url, entry.settings.ring))
+                .collect()
         })
     }
 
@@ -171,9 +175,10 @@ impl Records {
         Ok(())
     }
 
-    /// Reads the keyspaces and the fences of all recorded restores, at one version.
+    /// Reads the keyspaces of a ring and the fences of all recorded restores, at one version.
     pub(super) async fn load_keyspaces(
         &self,
+        ring: &str,
     ) -> Result<(Vec<v1::Keyspace>, BTreeSet<u64>), RecordsError> {
         let read = |state: &ReadView| {
             let (restores, _) = get::<peer::RestoreRecords>(state, RESTORES)?;
@@ -183,23 +188,29 @@ impl Records {
                 // A failed `keyspace open` leaves a half filled keyspace under one of these.
                 fences.extend(restore.earlier_fences);
             }
-            Ok((records::read(state)?.map.keyspaces, fences))
+            Ok((records::read(state)?.map, fences))
         };
-        self.read_as_leader(read).await
+        let (mut map, fences): (v1::ShardMap, _) = self.read_as_leader(read).await?;
+        let ring = rings::find(&map, ring).map_err(RecordsError::Refused)?;
+        map.keyspaces.retain(|keyspace| keyspace.ring == ring);
+        Ok((map.keyspaces, fences))
     }
 }
 
 /// Builds the write that moves the backups in `state` to new series, for the batch that records a
-/// recovery. Their bases take ids after `last_id`. Returns `None` if nothing changes.
+/// recovery. `loss_of` gets the name of a backup's ring, and returns `None` to leave it alone. The
+/// bases take ids after `last_id`. Returns `None` if nothing changes.
 pub(crate) fn begin_all_series(
     state: &ReadView,
-    (cluster_id, loss): (&str, Loss),
+    cluster_id: &str,
+    loss_of: impl Fn(&str) -> Option<Loss>,
     last_id: &mut u64,
     now_ms: u64,
 ) -> Result<Option<Operation>, RecordsError> {
     let before = read_backups(state)?;
     let mut after = before.clone();
-    for name in before.entries.keys() {
+    for (name, entry) in &before.entries {
+        let Some(loss) = loss_of(&entry.settings.ring) else { continue };
         *last_id += 1;
         series::begin(&mut after, name, (cluster_id, loss), (*last_id, now_ms));
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::ShardMap;
+use coracle_proto::shard_map::{DEFAULT_RING_ID, ShardMap};
 use coracle_proto::v1::ClusterRole;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::jobs::same_backup;
 use super::record::{Backups, Entry};
+use super::ring;
 use super::series::{self, Loss, UNKNOWN, Verdict};
 use super::state::BackupControl;
 
@@ -164,7 +165,7 @@ impl BackupControl {
                 )));
             }
         };
-        Ok(match series::judge(&marker, entry, &self.recorded_losses().await?) {
+        Ok(match series::judge(&marker, entry, &self.recorded_losses(entry).await?) {
             Verdict::Harmless => Found::Harmless,
             Verdict::Superseded => Found::Successor(marker.cluster_id),
             Verdict::Rival => Found::Obstacle(format!(
@@ -176,10 +177,23 @@ impl BackupControl {
         })
     }
 
-    /// Reads what recoveries took for lost. The cached map may lack the latest.
-    async fn recorded_losses(&self) -> Result<v1::Losses, String> {
+    /// Reads what recoveries took for lost in a backup's ring. The cached map may lack the latest.
+    async fn recorded_losses(&self, entry: &Entry) -> Result<v1::Losses, String> {
         let records = self.records.load().await.map_err(|error| error.to_string())?;
-        Ok(records.map.losses.unwrap_or_default())
+        Ok(ring::losses(&records.map, &entry.settings.ring))
+    }
+
+    /// Returns what the cached map says that recoveries have given up in a backup's ring.
+    pub(super) fn cached_loss(&self, entry: &Entry) -> Result<Loss, RecordsError> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let own = ring::named(&map, &entry.settings.ring)?;
+        let (kept_upto, lost_before) = match own.id() {
+            DEFAULT_RING_ID => map.losses().map(|it| (it.kept_upto, it.lost_before)),
+            // Each keyspace has those of its ring, and a ring without any has nothing to lose.
+            _ => own.keyspaces().next().map(|it| (it.kept_upto, it.lost_before)),
+        }
+        .unwrap_or_default();
+        Ok(Loss { kept_upto, lost_before })
     }
 
     /// Puts the marker that a backup owes, and records that.
@@ -220,7 +234,8 @@ impl BackupControl {
     ) -> Result<(), String> {
         self.check_key(entry)?;
         let (bucket, cluster_id) = (self.open_bucket(entry)?, map.cluster_id());
-        let marker = series::successor(entry, due, cluster_id, self.recorded_losses().await?.nodes);
+        let lost = self.recorded_losses(entry).await?.nodes;
+        let marker = series::successor(entry, due, cluster_id, lost);
         // Oldest first: nodes that an earlier recovery took for lost must not mark its series.
         for folder in ended_series(&*bucket, entry, due, cluster_id).await? {
             let put = match self.look_into(&*bucket, entry, &folder, false).await? {
@@ -268,10 +283,10 @@ impl BackupControl {
     pub(super) async fn leave_series_after_loss(&self, entry: &Entry) -> Result<bool, Fault> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         let known = entry.chain.began.max(entry.chain.lost_before);
-        let Some(losses) = map.losses().filter(|it| it.lost_before > known) else {
+        let loss = self.cached_loss(entry)?;
+        if loss.lost_before <= known {
             return Ok(false);
-        };
-        let loss = Loss { kept_upto: losses.kept_upto, lost_before: losses.lost_before };
+        }
         let job = (self.records.next_operation_id().await?, self.records.now_ms());
         let begin = |backups: &mut Backups| {
             if same_backup(backups, entry).is_some() {
@@ -389,9 +404,4 @@ async fn ended_series(
     }
     let bases = catalog::list(bucket).await.map_err(|error| error.to_string())?;
     Ok(series::forgotten(due.lost_before, listed, &bases, &own))
-}
-
-/// Returns a version above all writes that the cluster has lost; 0 if it has lost none.
-pub(super) fn lost_before(map: &ShardMap) -> u64 {
-    map.losses().map_or(0, |losses| losses.lost_before)
 }

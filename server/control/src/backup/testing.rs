@@ -1,7 +1,8 @@
-//! Builds backups and plans for tests.
+//! Builds backups, plans and rings for tests.
 
 use bytes::Bytes;
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, layout, peer, rings, v1};
+use coracle_server_planner::testing;
 
 use super::jobs::{self, Creation};
 use super::settings::{ValidSettings, validate};
@@ -15,6 +16,28 @@ pub(super) const VERSION: u64 = NOW << 16;
 pub(super) const FIRST: AttemptId = AttemptId { job: 7, attempt: 1 };
 /// The id of the request in [`created`].
 pub(super) const REQUEST: u64 = 99;
+/// The id of the ring that [`add_ring`] adds.
+pub(crate) const US: u64 = 1;
+
+/// Gives all data shards to the new ring `us` in iad. Only n1 is in fra, where `default` gets s9.
+pub(crate) fn add_ring(map: &mut v1::ShardMap) {
+    let region = |name: &str, voters| {
+        vec![v1::RegionReplicas { region: name.to_owned(), voters, read_replicas: 0 }]
+    };
+    map.active_version = formats::RINGS;
+    for node in &mut map.nodes {
+        node.region = if node.id == 1 { "fra" } else { "iad" }.to_owned();
+    }
+    for shard in &mut map.shards {
+        shard.ring = if shard.id == 0 { rings::DEFAULT } else { US };
+        shard.replicas.retain(|replica| (replica.node == 1) == (shard.id == 0));
+    }
+    let replicas = vec![testing::voter(91, 1)];
+    map.shards.insert(1, v1::Shard { id: 9, epoch: 1, replicas, ..Default::default() });
+    layout::set(map, rings::DEFAULT, region("fra", 1));
+    let (name, regions) = ("us".to_owned(), region("iad", 2));
+    map.rings.push(v1::Ring { name, regions, id: US, ..Default::default() });
+}
 
 pub(super) fn keyspace(id: u32, name: &str) -> v1::Keyspace {
     v1::Keyspace { id, name: name.to_owned(), ..Default::default() }

@@ -5,6 +5,7 @@
 mod cluster;
 mod continuous;
 mod parts;
+mod rings;
 mod rivals;
 mod series;
 
@@ -254,7 +255,7 @@ async fn every_fence_of_a_restore_marks_a_keyspace_as_partial() {
     let record = peer::RestoreRecords { restores: vec![restore], ..Default::default() };
     let write = put(Bytes::from_static(RESTORES), &record, None);
     assert!(controller.records.commit(vec![write]).await.unwrap());
-    let (_, fences) = controller.records.load_keyspaces().await.unwrap();
+    let (_, fences) = controller.records.load_keyspaces("").await.unwrap();
     assert_eq!(Vec::from_iter(fences), [5, 6]);
 }
 

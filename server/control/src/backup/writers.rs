@@ -25,13 +25,18 @@ pub(super) struct Part {
 }
 
 impl Writers {
-    /// Chooses among the controller and the `healthy` nodes.
+    /// Chooses among a controller inside the ring and its `healthy` nodes.
     pub(super) fn choose(controller: NodeId, healthy: &[NodeId], active_version: u32) -> Writers {
         let mut nodes = vec![controller];
         if active_version >= formats::DELTA_PARTS {
             nodes.extend(healthy.iter().filter(|node| **node != controller));
         }
         Writers { nodes, may_inline: true }
+    }
+
+    /// Takes these nodes for a controller outside the ring. Returns `None` if there is none.
+    pub(super) fn among(nodes: Vec<NodeId>) -> Option<Writers> {
+        (!nodes.is_empty()).then_some(Writers { nodes, may_inline: false })
     }
 
     /// Divides arcs, each with its shard's leader, into at least one and at most `wanted` parts. A

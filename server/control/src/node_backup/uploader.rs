@@ -10,6 +10,7 @@ use coracle_proto::peer::{self, UploadState, UploadStatus};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::bucket_calls::BucketCalls;
 use super::directory::{Record, UploadDir, find_checkpoint};
 use super::env::{Env, UploaderParts};
 use super::hasher::Hasher;
@@ -26,6 +27,8 @@ const REPORT_ARC_BYTES_MAX: usize = 4 << 20;
 const PROBE: &[u8] = b"Coracle checked that it can write here.\n";
 /// Size limit when reading another node's probe.
 const PROBE_BYTES_MAX: u64 = 4_096;
+/// Buckets that stay open: as many as a cluster has backups. Beyond: all are opened anew.
+const KEPT_BUCKETS_MAX: usize = 32;
 
 /// URL, version and shard.
 type UploadId = (String, u64, u64);
@@ -34,6 +37,9 @@ type UploadId = (String, u64, u64);
 pub struct Uploader {
     env: Arc<Env>,
     state: Mutex<State>,
+    /// The latest buckets by URL, which keep their connections and credentials between commands.
+    kept: Mutex<BTreeMap<String, Arc<dyn Bucket>>>,
+    calls: BucketCalls,
 }
 
 #[derive(Default)]
@@ -69,7 +75,8 @@ impl Uploader {
                 (id_of(&record.request), dir.read_result().unwrap_or_else(uploading));
             state.uploads.insert(id, spawn(&env, record, dir, status));
         }
-        Ok(Arc::new(Uploader { env, state: Mutex::new(state) }))
+        let (kept, calls) = (Mutex::default(), BucketCalls::default());
+        Ok(Arc::new(Uploader { env, state: Mutex::new(state), kept, calls }))
     }
 
     /// Starts the listed uploads and ends all others, unless the update is outdated. Reports on the
@@ -169,6 +176,26 @@ impl Uploader {
         self.env.open(url)
     }
 
+    /// Opens a bucket like [`Uploader::open`], or returns it from an earlier call.
+    pub(crate) fn open_kept(&self, url: &str) -> Result<Arc<dyn Bucket>, String> {
+        let mut kept = self.kept.lock();
+        if let Some(bucket) = kept.get(url) {
+            return Ok(bucket.clone());
+        }
+        let bucket = self.open(url)?;
+        if kept.len() >= KEPT_BUCKETS_MAX {
+            kept.clear();
+        }
+        kept.insert(url.to_owned(), bucket.clone());
+        Ok(bucket)
+    }
+
+    /// Calls a bucket for the controller, if `backup.allow` covers its URL.
+    pub(crate) async fn relay(&self, call: peer::BucketCall) -> Result<peer::BucketAnswer, String> {
+        let bucket = self.open_kept(&call.url)?;
+        self.calls.answer(&*bucket, call).await
+    }
+
     /// Returns the keys of `backup.keys`.
     pub fn keys(&self) -> Keys {
         self.env.parts.keys.clone()
@@ -188,6 +215,11 @@ impl Uploader {
     /// Creates a hasher that shares the uploads' directory and limits.
     pub(crate) fn hasher(&self) -> Hasher {
         Hasher::new(self.env.clone())
+    }
+
+    /// Returns a new random number.
+    pub(crate) fn tag(&self) -> u64 {
+        self.env.tag()
     }
 
     /// Returns a new random salt.

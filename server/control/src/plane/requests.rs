@@ -8,6 +8,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::peer::elastic::Kind as Asked;
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::RingId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::BoxFuture;
@@ -165,10 +166,11 @@ impl ControlPlane {
         self.call_controller(Kind::BackupCall(call), deadline).await
     }
 
-    /// Returns the version above which continuous backups need the changes; `None` if there is no
-    /// such backup.
-    pub async fn backup_cursor(&self) -> Result<Option<u64>, Fault> {
-        let call = peer::BackupCall { kind: Some(Call::Cursor(true)), ..Default::default() };
+    /// Returns the version above which a ring's continuous backups need the changes; `None` if it has
+    /// no such backup.
+    pub async fn backup_cursor(&self, ring: RingId) -> Result<Option<u64>, Fault> {
+        let kind = Some(Call::Cursor(true));
+        let call = peer::BackupCall { kind, ring: ring.0, ..Default::default() };
         let deadline = Instant::now() + self.host.timing().stretch(CURSOR_TIMEOUT, 3);
         let cursor: peer::BackupCursor = self.backup_call(call, deadline).await?;
         Ok((cursor.version != 0).then_some(cursor.version))

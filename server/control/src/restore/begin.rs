@@ -7,7 +7,7 @@ use coracle_backup::BucketUrl;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::limits::{self, CLOCK_BOUND};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::decide::planning;
 use coracle_server_planner::observed::ObservedState;
@@ -17,6 +17,7 @@ use v1::{BeginRestoreRequest, JobKind, NodeState, OperationState};
 
 use super::checks::{Context, check_name, check_running, conflict, named, unknown_keyspace};
 use super::record::{KEYSPACE_ENTRIES_MAX, RESTORES_MAX, Restore, Restores, keyspace_entries};
+use super::ring;
 
 /// Unfinished restores, which never leave the record. Beyond it: `CONFLICT`.
 pub(super) const UNFINISHED_MAX: usize = RESTORES_MAX / 2;
@@ -67,6 +68,7 @@ pub(super) fn begin(
     for wanted in &request.keyspaces {
         ctx.authorize(named(&records.map, &wanted.name).map(|it| it.id), &wanted.name)?;
     }
+    let ring = ring::check(&records.map, request)?;
     if let Some(index) = find_run(restores, request)? {
         check_closable(&records.map, restores, request, ctx)?;
         return Ok(index);
@@ -81,13 +83,13 @@ pub(super) fn begin(
     if continued.is_none() {
         check_keyspaces(&records.map, restores, request)?;
         check_record_space(restores, request)?;
-        check_disk_space(records, observed, request)?;
+        check_disk_space(records, ring, observed, request)?;
     }
     check_closable(&records.map, restores, request, ctx)?;
     let index = match continued {
         Some(index) => index,
         None => {
-            restores.list.push(new_restore(records, request, ctx.now_ms)?);
+            restores.list.push(new_restore(records, ring, request, ctx.now_ms)?);
             restores.list.len() - 1
         }
     };
@@ -206,6 +208,7 @@ fn check_record_space(restores: &Restores, request: &BeginRestoreRequest) -> Res
 /// the bucket. Passes while a disk is unknown.
 fn check_disk_space(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     request: &BeginRestoreRequest,
 ) -> Result<(), Fault> {
@@ -214,10 +217,13 @@ fn check_disk_space(
     if request.in_place || bytes <= UNCHECKED_BYTES_MAX {
         return Ok(());
     }
-    let settings = planning::settings(records, observed, Goal::Balance);
+    let settings = planning::settings(records, ring, observed, Goal::Balance);
     let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
     let (mut available, mut nodes) = (0_u64, 0);
-    for node in records.map.nodes.iter().filter(|node| !has_left(node.state())) {
+    let inside = rings::nodes(&records.map, ring);
+    for node in
+        records.map.nodes.iter().filter(|it| inside.contains(&it.id) && !has_left(it.state()))
+    {
         let Some(disk) = observed.disks.get(&node.id) else { return Ok(()) };
         available = available.saturating_add(settings.disk_limit(*disk).saturating_sub(disk.used));
         nodes += 1;
@@ -250,9 +256,10 @@ fn check_closable(
     existing.try_for_each(|keyspace| ctx.check_closable(map, restores, keyspace))
 }
 
-/// Builds a restore that has had no run, and creates its missing keyspaces.
+/// Builds a restore that has had no run, and creates its missing keyspaces in `ring`.
 fn new_restore(
     records: &mut RecordSet,
+    ring: u64,
     request: &BeginRestoreRequest,
     now_ms: u64,
 ) -> Result<Restore, Fault> {
@@ -277,6 +284,7 @@ fn new_restore(
             name: wanted.name.clone(),
             entity_rule: Some(rule_of(wanted)?.into()),
             fence: request.fence,
+            ring,
             ..Default::default()
         });
         keyspaces.push(peer::RestoredKeyspace { id, created: true, ..entry });

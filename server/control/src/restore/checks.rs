@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, SYSTEM_KEYSPACE_NAME};
+use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, RingId, SYSTEM_KEYSPACE_NAME};
 use coracle_proto::{limits, peer, v1};
 use v1::NodeState;
 
@@ -95,6 +95,11 @@ pub(super) fn check_name(name: &str) -> Result<(), Fault> {
 /// Looks up a keyspace by a name that has passed [`check_name`].
 pub(super) fn named<'a>(map: &'a v1::ShardMap, name: &str) -> Option<&'a v1::Keyspace> {
     map.keyspaces.iter().find(|keyspace| keyspace.name == name)
+}
+
+/// Returns the ring of a keyspace that the map has.
+pub(super) fn ring_of(map: &v1::ShardMap, keyspace: u32) -> RingId {
+    RingId(map.keyspaces.iter().find(|it| it.id == keyspace).map_or(0, |it| it.ring))
 }
 
 /// Checks that the run with this fence may go on.

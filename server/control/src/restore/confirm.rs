@@ -1,8 +1,8 @@
 //! Makes pending fences effective, so that no request without them is applied any more.
 //!
 //! 1. Each node stores the map and waits for the writes that it admitted under an older one.
-//! 2. A version is fixed on all shards. A write that was proposed and then timed out is now either
-//!    applied or lost for good.
+//! 2. A version is fixed on all shards of the keyspaces' ring. A write that was proposed and then
+//!    timed out is now either applied or lost for good.
 //! 3. The fences are recorded as confirmed.
 //!
 //! Every step can be repeated, and the last one spares a retry the others.
@@ -13,12 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{NodeId, RingId};
 use coracle_proto::{peer, v1};
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::checks::silent_members;
+use super::checks::{ring_of, silent_members};
 use super::state::RestoreControl;
 use crate::agent::AWAIT_TIMEOUT;
 
@@ -39,8 +39,8 @@ impl RestoreControl {
         Ok(join_all(probes).await.into_iter().flatten().collect())
     }
 
-    /// Confirms `fences`, which `map` contains. `responsive` must have every member if a keyspace
-    /// was open. Later writes get versions above `version`.
+    /// Confirms `fences`, which `map` has in one ring. `responsive` must have every member if a
+    /// keyspace was open. Later writes get versions above `version`.
     pub(super) async fn confirm_fences(
         &self,
         map: &v1::ShardMap,
@@ -48,13 +48,13 @@ impl RestoreControl {
         responsive: &BTreeSet<u64>,
         version: u64,
     ) -> Result<(), Fault> {
-        if fences.is_empty() {
-            return Ok(());
-        }
-        self.drain_older_requests(map, responsive, version).await.map_err(|why| {
-            let message = format!("closing is recorded but not confirmed, so try again: {why}");
-            Fault::new(Reason::OutcomeUnknown, message)
-        })?;
+        let Some(first) = fences.first() else { return Ok(()) };
+        self.drain_older_requests(map, ring_of(map, first.keyspace), responsive, version)
+            .await
+            .map_err(|why| {
+                let message = format!("closing is recorded but not confirmed, so try again: {why}");
+                Fault::new(Reason::OutcomeUnknown, message)
+            })?;
         // A fence that has changed since has another epoch, and stays pending.
         let confirmed = self.records.change_restores(|_, restores| {
             restores.pending.retain(|pending| !fences.contains(pending));
@@ -67,6 +67,7 @@ impl RestoreControl {
     pub(crate) async fn drain_older_requests(
         &self,
         map: &v1::ShardMap,
+        ring: RingId,
         responsive: &BTreeSet<u64>,
         version: u64,
     ) -> Result<(), String> {
@@ -80,7 +81,7 @@ impl RestoreControl {
             });
         }
         join_all(waits).await.into_iter().collect::<Result<(), String>>()?;
-        let fixing = self.started_data_plane()?.fix_version(Vec::new(), version);
+        let fixing = self.started_data_plane()?.fix_version(ring, Vec::new(), version);
         fixing.await.map_err(|fault| fault.message)?;
         // Every leader has just answered. One that has returned meanwhile may have an old map.
         if silent_members(map, responsive).next().is_some() {

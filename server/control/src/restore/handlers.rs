@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::RingId;
 use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordSet;
 use v1::RestoreStep;
 
 use super::begin::{self, after_backup_ms};
-use super::checks::{Context, check_running, named, unknown_restore};
+use super::checks::{Context, check_running, named, ring_of, unknown_restore};
 use super::state::RestoreControl;
 use super::update;
 
@@ -118,21 +119,23 @@ impl RestoreControl {
         if request.step() != RestoreStep::Finish {
             return Ok(0);
         }
-        let (_, restores) = self.records.load_restores().await?;
+        let (records, restores) = self.records.load_restores().await?;
         if !update::opens_keyspaces(&restores, request) {
             return Ok(0);
         }
-        self.fix_present_version().await
+        let restore = restores.list.iter().find(|it| it.job.id == request.id);
+        let first = restore.and_then(|it| it.keyspaces.first());
+        let first = first.ok_or_else(|| unknown_restore(request.id))?;
+        self.fix_present_version(ring_of(&records.map, first.id)).await
     }
 
-    async fn fix_present_version(&self) -> Result<u64, Fault> {
+    async fn fix_present_version(&self, ring: RingId) -> Result<u64, Fault> {
         let unfixed = |why: String| {
             let message = format!("the keyspaces stay closed until all shards respond: {why}");
             Fault::new(Reason::NoQuorum, message)
         };
-        let fixing = self.started_data_plane().map_err(unfixed)?.fix_version(Vec::new(), 0);
-        let ring = fixing.await.map_err(|fault| unfixed(fault.message))?;
-        Ok(ring.version)
+        let fixing = self.started_data_plane().map_err(unfixed)?.fix_version(ring, Vec::new(), 0);
+        Ok(fixing.await.map_err(|fault| unfixed(fault.message))?.version)
     }
 
     /// Closes a keyspace and returns once no request can change it, or opens it.
@@ -177,12 +180,10 @@ impl RestoreControl {
             Ok(restores.pending_of(keyspace.as_slice()))
         });
         let (map, fences) = stopped.await?;
-        if fences.is_empty() {
-            return Ok(0);
-        }
+        let Some(first) = fences.first() else { return Ok(0) };
         let responsive = self.responsive_nodes().await?;
         self.confirm_fences(&map, &fences, &responsive, 0).await?;
-        self.fix_present_version().await
+        self.fix_present_version(ring_of(&map, first.keyspace)).await
     }
 
     /// Publishes a map with more patience than usual: clients do not retry `KEYSPACE_CLOSED`.

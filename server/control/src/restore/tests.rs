@@ -1,6 +1,7 @@
 //! Tests the decisions about restores and closed keyspaces, on records in memory.
 
 mod beginning;
+mod rings;
 mod updating;
 
 use std::collections::BTreeSet;

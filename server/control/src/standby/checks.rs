@@ -10,7 +10,7 @@ use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_storage_env::Mutant;
 
-use super::follow::check_intact_standby;
+use super::follow::{check_intact_standby, check_one_ring};
 use super::record::conflict;
 use crate::api::Api;
 use crate::recovery::may_have_majority;
@@ -57,6 +57,7 @@ impl Api<'_> {
         if Mutant::PromotesUnchecked.enabled() {
             return Ok(());
         }
+        check_one_ring(map)?;
         check_all_respond(map, &self.controller.restore.responsive_nodes().await?)?;
         let is_named = |it: &v1::Backup| it.settings.as_ref().is_some_and(|it| it.name == backup);
         let found = self.controller.backup.list_backups().await?.backups.into_iter().find(is_named);

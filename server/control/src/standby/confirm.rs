@@ -1,8 +1,13 @@
 //! Makes a change of the cluster's role effective on all nodes and shards, as restores do.
+//!
+//! Only the shards of `default` take part, since a standby has no others. When a marker retires a
+//! cluster with several rings, one that is cut off thus delays no last delta, and each of those
+//! fixes a version on its own ring.
 
 use std::collections::BTreeSet;
 
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::DEFAULT_RING_ID;
 use coracle_proto::v1;
 use v1::StandbyRecord;
 
@@ -20,13 +25,14 @@ impl Controller {
         map: &v1::ShardMap,
         responsive: &BTreeSet<u64>,
     ) -> Result<(), Fault> {
-        self.restore.drain_older_requests(map, responsive, 0).await.map_err(unconfirmed)
+        let drained = self.restore.drain_older_requests(map, DEFAULT_RING_ID, responsive, 0);
+        drained.await.map_err(unconfirmed)
     }
 
     /// Fixes a version of at least `from` on all shards. The error is retryable.
     pub(super) async fn fix_on_all_shards(&self, from: u64) -> Result<u64, Fault> {
         let data_plane = self.restore.started_data_plane().map_err(unconfirmed)?;
-        let fixed = data_plane.fix_version(Vec::new(), from).await;
+        let fixed = data_plane.fix_version(DEFAULT_RING_ID, Vec::new(), from).await;
         Ok(fixed.map_err(|fault| unconfirmed(fault.message))?.version)
     }
 

@@ -3,7 +3,7 @@
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, FIRST_FENCE};
-use coracle_proto::{limits, v1};
+use coracle_proto::{limits, rings, v1};
 use coracle_server_planner::record_set::RecordSet;
 use v1::{ClusterRole, StandbyRecord};
 
@@ -26,9 +26,22 @@ pub(super) fn check_standby(map: &v1::ShardMap) -> Result<(), Fault> {
     )))
 }
 
+/// What to do instead of following or switching over a cluster with several rings.
+const WITHOUT_STANDBY: &str = "such a cluster has no standby: back up each ring with coracle backup \
+                               create --ring NAME --continuous, and after a loss run coracle restore";
+
+/// Refuses a cluster with several rings, of which a standby would hold only one.
+pub(super) fn check_one_ring(map: &v1::ShardMap) -> Result<(), Fault> {
+    if !rings::has_several(map) {
+        return Ok(());
+    }
+    Err(conflict(format!("cluster {} has several rings, and {WITHOUT_STANDBY}", map.cluster_id)))
+}
+
 /// Also refuses a standby whose shards were recovered. Its position would claim the imports that
 /// they have lost, so a switchover would lose acknowledged writes.
 pub(super) fn check_intact_standby(map: &v1::ShardMap) -> Result<(), Fault> {
+    check_one_ring(map)?;
     check_standby(map)?;
     if map.losses.as_ref().is_none_or(|it| it.lost_before == 0) {
         return Ok(());
@@ -72,6 +85,12 @@ pub(super) fn follow(
             "this standby follows cluster {}, and the backup is of another one: give that \
              cluster's backup, or wipe the nodes and run coracle init --standby-of URL",
             map.standby_of
+        )));
+    }
+    if !step.ring.is_empty() {
+        return Err(conflict(format!(
+            "the backup covers only ring {} of a cluster with several rings, and {WITHOUT_STANDBY}",
+            step.ring
         )));
     }
     if record.spent.contains(&fence) || record.spent.contains(&step.attempt) {

@@ -3,12 +3,17 @@
 //! A standby or a recovery may have taken over while the nodes were down, and only a marker in a
 //! continuous backup tells them. So a node asks the controller when it starts, and when it reaches
 //! a majority of the meta group again. A controller that was running answers at once.
+//!
+//! With several rings, only nodes in the regions of the meta group's voters wait. The others must
+//! serve while the link to those is cut or returns. No standby has their keys, and once they reach a
+//! node that a recovery has kept, it shuts them out.
 
 use std::future::pending;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use coracle_proto::peer::backup_call::Kind as Call;
+use coracle_proto::shard_map::{NodeId, ShardMap};
 use coracle_proto::v1::ClusterRole;
 use coracle_proto::{peer, v1};
 use coracle_storage_env::Mutant;
@@ -86,7 +91,11 @@ impl ControlPlane {
     }
 
     fn watches_marker(&self) -> bool {
-        self.map.current().is_some_and(|map| map.has_deltas() && map.role() == ClusterRole::Primary)
+        let Some(map) = self.map.current() else { return false };
+        let is_remote = |(_, node): (String, NodeId)| is_far_from_meta(&map, node);
+        map.has_deltas()
+            && map.role() == ClusterRole::Primary
+            && !self.identity_store.identity().is_some_and(is_remote)
     }
 
     fn reaches_majority(&self) -> bool {
@@ -99,4 +108,10 @@ impl ControlPlane {
         }
         2 * reached > voters
     }
+}
+
+/// Returns whether the cluster has several rings, and the meta group no voter in a node's region.
+pub(super) fn is_far_from_meta(map: &ShardMap, node: NodeId) -> bool {
+    let region = map.region_of(node);
+    map.has_rings() && map.meta().voters().all(|voter| map.region_of(voter.node) != region)
 }

@@ -8,7 +8,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordSet;
 use v1::{ClusterRole, Retirement, StandbyRecord};
 
-use super::follow::{check_follower, check_standby};
+use super::follow::{check_follower, check_one_ring, check_standby};
 use super::record::{conflict, is_live, spend};
 
 const CLOCK_BOUND_MS: u64 = CLOCK_BOUND.as_millis() as u64;
@@ -129,6 +129,7 @@ pub(super) fn retire(
     if map.role() != ClusterRole::Primary {
         return Err(conflict(format!("cluster {} is a standby, not a primary", map.cluster_id)));
     }
+    check_one_ring(map)?;
     if record.spent.contains(&attempt) {
         return Err(conflict("the promotion was aborted: see coracle standby status"));
     }

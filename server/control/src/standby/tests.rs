@@ -1,7 +1,7 @@
 //! Tests each step of following, promoting and retiring, and its refusals.
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::FIRST_FENCE;
+use coracle_proto::shard_map::{FIRST_FENCE, NodeId, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::operations_record::Operations;
@@ -10,7 +10,8 @@ use coracle_server_planner::testing;
 use v1::{ClusterRole, StandbyRecord};
 
 use super::record::check_keyspaces_kept;
-use super::{checks, follow, roles, watch};
+use super::{checks, follow, gate, roles, watch};
+use crate::backup::testing::add_ring;
 
 const FENCE: u64 = 10;
 const ATTEMPT: u64 = 77;
@@ -64,7 +65,7 @@ impl World {
 
     fn follow(&mut self, fence: u64, attempt: u64) -> Result<(), Fault> {
         let cluster_id = "east".to_owned();
-        let step = v1::FollowStep { url: String::new(), cluster_id, hash_seed: 7, attempt };
+        let step = v1::FollowStep { cluster_id, hash_seed: 7, attempt, ..Default::default() };
         follow::follow(&mut self.all.map, &mut self.record, fence, &step)
     }
 
@@ -270,4 +271,33 @@ fn a_standby_is_behind_after_a_minute_or_without_a_base() {
     let detail = watch::behind(&record, 65_001).unwrap().detail;
     assert_eq!(detail, "the standby lacks the last minute, and no follower reports");
     assert!(watch::behind(&StandbyRecord::default(), 0).is_some());
+}
+
+#[test]
+fn a_cluster_with_several_rings_has_no_standby() {
+    let mut standby = World::new(ClusterRole::Standby);
+    let (cluster_id, ring) = ("east".to_owned(), "default".to_owned());
+    let step = v1::FollowStep { cluster_id, hash_seed: 7, ring, ..Default::default() };
+    let followed = follow::follow(&mut standby.all.map, &mut standby.record, FENCE, &step);
+    assert_refused(followed, "covers only ring default");
+
+    let (mut primary, mut promoting) = (World::new(ClusterRole::Primary), World::promoting());
+    for world in [&mut primary, &mut promoting] {
+        world.all.map.rings.push(v1::Ring { id: 5, name: "us".to_owned(), ..Default::default() });
+    }
+    assert_refused(primary.retire(ATTEMPT, 3), "has several rings");
+    promoting.decide(0, true).unwrap();
+    assert_refused(promoting.open(9_000), "has several rings");
+}
+
+#[test]
+fn with_several_rings_only_nodes_near_the_meta_group_hold_requests() {
+    let mut map = testing::records([0, 1].into_iter().map(testing::shard), 3).map;
+    let are_far = |map: &v1::ShardMap| {
+        let map = ShardMap::from_proto(map).unwrap();
+        [1, 2].map(|node| gate::is_far_from_meta(&map, NodeId(node)))
+    };
+    assert_eq!(are_far(&map), [false, false]);
+    add_ring(&mut map);
+    assert_eq!(are_far(&map), [false, true]);
 }

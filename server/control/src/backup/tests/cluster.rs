@@ -1,6 +1,6 @@
 //! Runs a real controller and meta group on n1, with scripted nodes n2 and n3 that hold s1 and s2.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_backup::manifest::{ArcEntry, FileList};
-use coracle_backup::{BucketUrl, Keys, MemoryBuckets, layout};
+use coracle_backup::{BucketUrl, Buckets, Keys, MemoryBuckets, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, UploadState};
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::RingId;
 use coracle_proto::v1;
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::host::Host;
@@ -31,12 +32,14 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
+use super::continuous::Feed;
+use crate::backup::find_changes;
 use crate::controller::Controller;
 use crate::fake_cluster::{Answered, FirstNode, Leader, ScriptedPeers, start_host};
-use crate::node_backup::{Uploader, UploaderParts};
+use crate::node_backup::{BucketCalls, Uploader, UploaderParts};
 use crate::plane::ControlPlane;
 use crate::records::Records;
-use crate::{ControlParts, DataPlane, FixedArc, FixedRing};
+use crate::{ChangeFeed, ControlParts, DataPlane, FixedArc, FixedRing};
 
 /// The URL that the nodes allow.
 pub(super) const ALLOWED: &str = "s3://bucket/prod";
@@ -67,6 +70,17 @@ pub(super) struct Nodes {
     pub(super) small_deltas: AtomicBool,
     /// Without it, n2 and n3 refuse all parts.
     pub(super) write_part: Mutex<Option<WritePart>>,
+    /// The rings on which a version was fixed.
+    pub(super) fixed_rings: Mutex<BTreeSet<RingId>>,
+    /// The change feed of n2 and n3.
+    pub(super) feed: Arc<Feed>,
+    /// Whether n1 has no contact with them.
+    pub(super) are_cut_off: AtomicBool,
+    /// A node that refuses to call a bucket for the controller; 0 for none.
+    pub(super) refuses_relay: AtomicU64,
+    /// Number of its refusals.
+    pub(super) refused_relays: AtomicU64,
+    calls: BucketCalls,
 }
 
 /// Writes a part of a delta on a node, or refuses it.
@@ -96,6 +110,16 @@ impl Nodes {
         status
     }
 
+    /// Calls the bucket, which answers immediately.
+    fn relay(&self, node: u64, call: peer::BucketCall) -> Result<peer::BucketAnswer, String> {
+        if self.refuses_relay.load(Ordering::SeqCst) == node {
+            self.refused_relays.fetch_add(1, Ordering::SeqCst);
+            return Err("refused".to_owned());
+        }
+        let bucket = self.buckets.open(&BucketUrl::parse(&call.url).unwrap()).unwrap();
+        self.calls.answer(&*bucket, call).now_or_never().unwrap()
+    }
+
     fn reply_body(&self, node: u64, command: Kind) -> Vec<u8> {
         match command {
             Kind::UploadUpdate(update) => {
@@ -118,6 +142,10 @@ impl Nodes {
                 }
                 peer::BucketChecked { key_id: self.key_id.lock().clone() }.encode_to_vec()
             }
+            Kind::FindChanges(find) => {
+                let feed: Arc<dyn ChangeFeed> = self.feed.clone();
+                find_changes(Ok(&feed), find).now_or_never().unwrap().unwrap().encode_to_vec()
+            }
             _ => Vec::new(),
         }
     }
@@ -133,17 +161,29 @@ impl ScriptedPeers for Nodes {
             let body = written.unwrap_or_default().encode_to_vec().into();
             return Ok(peer::CommandDone { body, error, ..Default::default() });
         }
-        let body = self.reply_body(node, command).into();
-        Ok(peer::CommandDone { body, ..Default::default() })
+        let (body, error) = match command {
+            Kind::BucketCall(call) => match self.relay(node, call) {
+                Ok(answer) => (answer.encode_to_vec(), String::new()),
+                Err(error) => (Vec::new(), error),
+            },
+            command => (self.reply_body(node, command), String::new()),
+        };
+        Ok(peer::CommandDone { body: body.into(), error, ..Default::default() })
+    }
+
+    fn silence(&self, node: u64) -> Option<Duration> {
+        (node == 1 || !self.are_cut_off.load(Ordering::SeqCst)).then_some(Duration::ZERO)
     }
 }
 
 impl DataPlane for Nodes {
     fn fix_version(
         &self,
+        ring: RingId,
         _: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
+        self.fixed_rings.lock().insert(ring);
         self.fixes.fetch_add(1, Ordering::SeqCst);
         let version = HybridTime::at_ms(WallClock.now_ms()).0.max(from);
         let arc = |shard, start, end| FixedArc { shard, start, end, index: 0 };

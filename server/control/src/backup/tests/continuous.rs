@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coracle_backup::delta::{Change, Series};
 use coracle_backup::{BucketUrl, Buckets, Keys};
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{DEFAULT_RING_ID, RingId};
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::testing::WallClock;
@@ -53,6 +54,7 @@ impl Feed {
 impl ChangeFeed for Feed {
     fn changed(
         &self,
+        _: RingId,
         _: Vec<u32>,
         after: u64,
     ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>> {
@@ -81,7 +83,7 @@ impl ChangeFeed for Feed {
         ready(Ok(page)).boxed()
     }
 
-    fn renew_holds(&self) -> BoxFuture<'static, Result<(), Fault>> {
+    fn renew_holds(&self, _: RingId) -> BoxFuture<'static, Result<(), Fault>> {
         self.has_holds.store(true, SeqCst);
         ready(Ok(())).boxed()
     }
@@ -180,7 +182,7 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
     run_until(&controller, has_failed).await;
     let cursor = chain(&controller).await.cursor;
     assert!(cursor < first, "the cursor waits for the put");
-    assert_eq!(controller.plane.backup_cursor().await.unwrap(), Some(cursor));
+    assert_eq!(controller.plane.backup_cursor(DEFAULT_RING_ID).await.unwrap(), Some(cursor));
 
     let controller = next_controller(&controller, &nodes);
     controller.plane.set_change_feed(feed.clone());
@@ -301,5 +303,9 @@ async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request
     }
     let end = v1::EndBackupRequest { name: "second".to_owned() };
     controller.backup.end_backup(end).await.unwrap();
-    assert_eq!(controller.plane.backup_cursor().await.unwrap(), None, "the holds end");
+    assert_eq!(
+        controller.plane.backup_cursor(DEFAULT_RING_ID).await.unwrap(),
+        None,
+        "the holds end"
+    );
 }

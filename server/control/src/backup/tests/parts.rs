@@ -13,6 +13,7 @@ use coracle_backup::{Keys, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, PartArc, WritePart};
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::RingId;
 use coracle_proto::{formats, v1};
 use coracle_raft::clock::HybridTime;
 use futures_util::FutureExt;
@@ -90,7 +91,12 @@ fn arcs() -> impl Iterator<Item = KeyspaceArc> {
 }
 
 impl ChangeFeed for Shards {
-    fn changed(&self, _: Vec<u32>, _: u64) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>> {
+    fn changed(
+        &self,
+        _: RingId,
+        _: Vec<u32>,
+        _: u64,
+    ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>> {
         ready(Ok(arcs().collect())).boxed()
     }
 
@@ -117,7 +123,7 @@ impl ChangeFeed for Shards {
             .boxed()
     }
 
-    fn renew_holds(&self) -> BoxFuture<'static, Result<(), Fault>> {
+    fn renew_holds(&self, _: RingId) -> BoxFuture<'static, Result<(), Fault>> {
         ready(Ok(())).boxed()
     }
 }
