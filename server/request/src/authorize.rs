@@ -43,8 +43,7 @@ impl Router {
             return self.admit_and_execute(bytes, operation, ctx).await;
         };
         if !ctx.is_charged {
-            let charged = charge(rights, known, keyspace, bytes);
-            charged.map_err(|fault| self.name_holders(fault, KeyspaceId(keyspace)))?;
+            self.charge(rights, known, keyspace, bytes)?;
         }
         let _turn = self.take_turn(rights, keyspace, bytes, ctx).await?;
         if let Some(Some(id)) = shard_request::request_id(known) {
@@ -89,6 +88,19 @@ impl Router {
         })?;
         check_grants(rights, operation, keyspace)?;
         Ok(Some(keyspace))
+    }
+
+    /// Charges an operation's request to the caller's limits, and to its keyspace's quota.
+    pub(crate) fn charge(
+        &self,
+        rights: &Rights,
+        operation: &Operation,
+        keyspace: u32,
+        bytes: u64,
+    ) -> Result<(), Fault> {
+        let grows = grows(operation, self.has_consumers(keyspace_name(operation).unwrap_or("")));
+        let charged = charge_as(rights, operation, (keyspace, bytes), grows);
+        charged.map_err(|fault| self.name_holders(fault, KeyspaceId(keyspace)))
     }
 
     /// Waits for the caller's turn, if the node is overloaded. The request has no permit yet, so
@@ -246,12 +258,21 @@ fn range_need<E>(
     }
 }
 
-/// Charges an operation's request to the caller's limits.
+/// Charges the request that opens a stream, and so adds no data, to the caller's limits.
 pub fn charge(
     rights: &Rights,
     operation: &Operation,
     keyspace: u32,
     bytes: u64,
+) -> Result<(), Fault> {
+    charge_as(rights, operation, (keyspace, bytes), false)
+}
+
+fn charge_as(
+    rights: &Rights,
+    operation: &Operation,
+    (keyspace, bytes): (u32, u64),
+    grows: bool,
 ) -> Result<(), Fault> {
     let operations = match operation {
         Operation::Write(write) => write.operations.len(),
@@ -261,7 +282,7 @@ pub fn charge(
     };
     let name = keyspace_name(operation).unwrap_or("");
     rights
-        .charge(keyspace, (operations as u64, bytes), grows(operation, name))
+        .charge(keyspace, (operations as u64, bytes), grows)
         .map_err(|fault| rights.report_refusal(name_of(operation), name, fault))
 }
 
@@ -398,7 +419,7 @@ mod tests {
         ];
         let items = kinds.map(|it| v1::CommitItem { kind: Some(it), ..Default::default() }).into();
         let commit = Operation::Commit(v1::CommitRequest { items, ..Default::default() });
-        assert!(grows(&commit, "shop"));
+        assert!(grows(&commit, false));
         assert_eq!(needs(commit), ["Write a", "Read a", "Scan m/..m0"]);
     }
 

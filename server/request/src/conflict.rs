@@ -5,7 +5,6 @@
 //! bounds are the application's rules, so their failure is no conflict.
 
 use bytes::Bytes;
-use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
 use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::v1;
 use coracle_proto::v1::commit_item::Kind;
@@ -21,7 +20,8 @@ type Place<'a> = (&'a str, &'a Bytes);
 impl Router {
     /// Counts a client's request if it has ended in a conflict.
     pub(super) fn count_conflict(&self, operation: &Operation, result: &Result<Answer, Fault>) {
-        let Some((cause, place)) = conflict(operation, result) else { return };
+        let found = conflict(operation, result, |name| self.has_consumers(name));
+        let Some((cause, place)) = found else { return };
         self.parts.metrics.conflicts.with([cause.as_str()]).inc();
         if let Some(((name, key), map)) = place.zip(self.parts.map.current())
             && let Some((keyspace, _)) = map.requested_keyspace(name)
@@ -35,9 +35,14 @@ impl Router {
 fn conflict<'a>(
     operation: &'a Operation,
     result: &Result<Answer, Fault>,
+    has_consumers: impl Fn(&str) -> bool,
 ) -> Option<(AbortCause, Option<Place<'a>>)> {
     let fault = match result {
-        Ok(answer) => return Some((AbortCause::Changed, Some(changed_read(operation, answer)?))),
+        Ok(answer) => {
+            // Workers and members race for tasks and partitions by design.
+            let place = changed_read(operation, answer).filter(|(name, _)| !has_consumers(name))?;
+            return Some((AbortCause::Changed, Some(place)));
+        }
         Err(fault) => fault,
     };
     let cause = match fault.reason {
@@ -66,8 +71,7 @@ fn changed_read<'a>(operation: &'a Operation, answer: &Answer) -> Option<Place<'
         }
         _ => return None,
     };
-    // Workers and members race for tasks and partitions by design.
-    (!matches!(place.0, QUEUES | SUBSCRIPTIONS)).then_some(place)
+    Some(place)
 }
 
 /// Returns whether an operation's `if_version` has failed, rather than its bound.
@@ -114,7 +118,8 @@ mod tests {
     use super::*;
 
     fn found(operation: &Operation, result: &Result<Answer, Fault>) -> String {
-        let Some((cause, place)) = conflict(operation, result) else { return String::new() };
+        let found = conflict(operation, result, |name| name == "queues");
+        let Some((cause, place)) = found else { return String::new() };
         let place = place.map(|(keyspace, key)| format!(" {keyspace} {}", key.escape_ascii()));
         format!("{}{}", cause.as_str(), place.unwrap_or_default())
     }
@@ -149,8 +154,7 @@ mod tests {
             ("shop", IfVersion(7), ""),
             ("shop", IfAbsent(true), ""),
             ("shop", IfValue("holder".into()), ""),
-            (QUEUES, IfVersion(6), ""),
-            (SUBSCRIPTIONS, IfVersion(6), ""),
+            ("queues", IfVersion(6), ""),
         ] {
             let second = when("b", condition);
             let operations = vec![when("a", IfVersion(1)), second.clone()];

@@ -165,7 +165,31 @@ fn required_epoch(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) 
         None if map.covers(shard, 0) => return None,
         None => 0,
     };
-    let newer =
-        token.seen().filter(|(other, seen)| *other != shard && !map.covers(*other, seen.epoch));
+    // Keys never pass between rings.
+    let ring_of = |id: ShardId| map.shard(id).map(|shard| shard.ring);
+    let may_have_held = |other| ring_of(other).zip(ring_of(shard)).is_none_or(|(a, b)| a == b);
+    let newer = token.seen().filter(|(other, seen)| {
+        *other != shard && !map.covers(*other, seen.epoch) && may_have_held(*other)
+    });
     Some(newer.map(|(_, seen)| seen.epoch).fold(map_epoch, u64::max))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::token::Seen;
+
+    use super::*;
+
+    #[test]
+    fn a_session_that_is_ahead_in_another_ring_leaves_a_read_to_any_replica() {
+        let map = ShardMap::from_proto(&crate::rings::tests::map(1, &[2])).unwrap();
+        let epoch_after = |seen_on: u64| {
+            let mut token = SessionToken::default();
+            token.observe(ShardId(seen_on), Seen { epoch: 9, index: 1 }, 0);
+            required_epoch(&token, ShardId(2), Some(&map))
+        };
+        assert_eq!(epoch_after(1), Some(1));
+        // A shard that the map lacks may be in the same ring.
+        assert_eq!(epoch_after(3), Some(9));
+    }
 }

@@ -32,7 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 use coracle_proto::ring::{self, Position};
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{RingId, ShardId};
 use coracle_proto::token::{ArcCursor, DeleteToken};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -64,6 +64,8 @@ pub struct DeleteRange {
     router: Arc<Router>,
     request: v1::DeleteRangeRequest,
     ctx: RequestContext,
+    /// The keyspace's ring.
+    ring: RingId,
     token: DeleteToken,
     /// Steps that may have been applied, with the open arc as sent. Only an identical step may
     /// reuse a request id.
@@ -102,16 +104,17 @@ impl DeleteRange {
         // A node that is shutting down would not reach the second step.
         router.admission().admit_part(request.encoded_len() as u64, ctx.origin)?;
         router.check_fence(&request.keyspace, &ctx).await?;
-        let token = match initial_token(&router, &request, &ctx) {
+        let (ring, token) = match initial_token(&router, &request, &ctx) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 router.refresh(ctx.deadline).await;
                 initial_token(&router, &request, &ctx)?
             }
-            token => token?,
+            initial => initial?,
         };
         Ok(DeleteRange {
             router,
             ctx,
+            ring,
             token,
             open_steps: BTreeMap::new(),
             deleted: 0,
@@ -154,7 +157,7 @@ impl DeleteRange {
             };
         }
         if self.token.version == 0 && !self.token.is_done() {
-            self.token.version = fence::fix(&self.router, &self.token, &ctx).await?;
+            self.token.version = fence::fix(&self.router, self.ring, &self.token, &ctx).await?;
             let first = self.progress();
             // The caller must have the token before anything is deleted under its version.
             self.done = true;
@@ -207,10 +210,14 @@ impl DeleteRange {
     async fn run_round(&mut self, ctx: &RequestContext) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
+        let ring = map.ring(self.ring);
+        if ring.shards().is_empty() {
+            return Err(Fault::new(Reason::UnknownKeyspace, "the keyspace was deleted"));
+        }
         while token.open_arcs.len() < ARC_CONCURRENCY
             && let Some(rest) = token.rest
         {
-            let arc = map.locate(Position(rest)).arc;
+            let arc = ring.locate(Position(rest)).arc;
             token.open_next_arc(arc.expect("a shard of the ring has an arc"));
         }
         if token.open_arcs.is_empty() {
@@ -221,7 +228,7 @@ impl DeleteRange {
             let start = open_arc.arc.start().0;
             let is_retry = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == open_arc);
             if !is_retry {
-                let shard = map.locate(open_arc.arc.start()).id;
+                let shard = ring.locate(open_arc.arc.start()).id;
                 self.open_steps.insert(start, (open_arc.clone(), self.router.ids().issue(shard)));
             }
             let (open_arc, issued) = &self.open_steps[&start];
@@ -294,22 +301,25 @@ impl DeleteRange {
     }
 }
 
-/// Returns the request's token, or an initial one. For an atomic request it only indicates whether
-/// the range is empty.
+/// Returns the keyspace's ring, and the request's token or an initial one. For an atomic request
+/// that only indicates whether the range is empty.
 fn initial_token(
     router: &Router,
     request: &v1::DeleteRangeRequest,
     ctx: &RequestContext,
-) -> Result<DeleteToken, Fault> {
+) -> Result<(RingId, DeleteToken), Fault> {
     let map = router.current_map()?;
     let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
     let Some(range) = delete_range::read(&map, keyspace, request)? else {
-        return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
+        let token = DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) };
+        return Ok((keyspace.ring, token));
     };
-    range.begun(keyspace, request, |route| {
+    let token = range.begun(keyspace, request, |route| {
         let id = ShardId(route.shard);
         let target = map.shard(id).filter(|shard| [0, shard.epoch.0].contains(&route.shard_epoch));
-        let arc: Option<ring::Arc> = target.and_then(|shard| shard.arc);
+        let arc: Option<ring::Arc> =
+            target.filter(|shard| shard.ring == keyspace.ring).and_then(|shard| shard.arc);
         arc.ok_or_else(|| error::stale_route(Some(&map), id, None))
-    })
+    })?;
+    Ok((keyspace.ring, token))
 }

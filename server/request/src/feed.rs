@@ -5,9 +5,9 @@
 //! [`peers`] carries these requests from any node.
 //!
 //! **On the client's node**, [`watch`] opens a watch at a version from [`snapshot`]. `notifier`
-//! polls the leaders for the `ranges` of all watches together, as often as `pace` allows, and
-//! `intervals` finds the watches of a changed key. `reach` decides when they should move to another
-//! node.
+//! polls the leaders for the `ranges` of all watches of a ring together, as often as `pace` allows,
+//! and `intervals` finds the watches of a changed key. `reach` decides when they should move to
+//! another node.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
 //! [`subscriptions`], for scans, and for the watches that `holds` knows. [`queues`] counts tasks.

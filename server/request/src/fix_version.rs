@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Shard, ShardMap};
+use coracle_proto::shard_map::{Ring, RingId, Shard};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{ring, v1};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::context::{Origin, RequestContext};
@@ -55,44 +55,52 @@ fn outwaits(fault: &Fault, ctx: &RequestContext) -> bool {
     fault.reason == Reason::KeyLocked && ctx.origin == Origin::Node && ctx.remaining() > BACKOFF
 }
 
-/// Sends a request to every shard. Fails with `STALE_ROUTE` if the reported arcs do not tile the
-/// ring.
+/// Sends a request to every shard of a ring. Fails with `STALE_ROUTE` if the reported arcs do not
+/// tile it.
 pub(crate) async fn fix_on_ring(
     router: &Arc<Router>,
-    request: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,
+    ring: RingId,
+    request: impl Fn(Ring<'_>, &Shard) -> v1::FixVersionRequest,
     ctx: &RequestContext,
 ) -> Result<Vec<ShardVersion>, Fault> {
     let map = router.current_map()?;
+    let ring = map.ring(ring);
     let route = |shard: &Shard| Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
-    let request_for = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
-    let fixed = fix(router, map.shards().iter().map(request_for).collect(), ctx).await?;
+    let request_for = |shard| v1::FixVersionRequest { route: route(shard), ..request(ring, shard) };
+    let fixed = fix(router, ring.shards().iter().map(request_for).collect(), ctx).await?;
     let arcs: Option<Vec<_>> =
         fixed.iter().map(|(_, fixed)| ring::Arc::new(fixed.start, fixed.end)).collect();
     let tiled = arcs.is_some_and(|arcs| ring::check_tiling(arcs).is_ok());
     if !tiled {
-        let first = map.shards().first().map_or(map.meta().id, |shard| shard.id);
+        let first = ring.shards().first().map_or(map.meta().id, |shard| shard.id);
         return Err(error::stale_route(Some(&map), first, None));
     }
     Ok(fixed)
 }
 
-/// Lets each leader fix a version that covers its acknowledged writes, then fixes the highest, and
-/// at least `from`, on the other shards. Returns it and the responses in ring order.
+/// Lets each leader in `rings` fix a version that covers its acknowledged writes, then fixes the
+/// highest, and at least `from`, on their other shards. Returns it, and the responses ordered by
+/// the starts of their arcs.
 pub fn fix_everywhere<'a>(
     router: &'a Arc<Router>,
+    rings: &'a [RingId],
     from: u64,
     ctx: &'a RequestContext,
 ) -> BoxFuture<'a, Result<(u64, Vec<ShardVersion>), Fault>> {
-    Box::pin(fix_everywhere_unboxed(router, from, ctx))
+    Box::pin(fix_everywhere_unboxed(router, rings, from, ctx))
 }
 
 async fn fix_everywhere_unboxed(
     router: &Arc<Router>,
+    rings: &[RingId],
     from: u64,
     ctx: &RequestContext,
 ) -> Result<(u64, Vec<ShardVersion>), Fault> {
-    let first = fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx);
-    let first = first.await?;
+    let mut rounds = Vec::new();
+    for ring in rings {
+        rounds.push(fix_on_ring(router, *ring, |_, _| v1::FixVersionRequest::default(), ctx));
+    }
+    let first: Vec<ShardVersion> = try_join_all(rounds).await?.into_iter().flatten().collect();
     let version = first.iter().map(|(_, fixed)| fixed.version).fold(from, u64::max);
     let (mut requests, mut fixed) = (Vec::new(), Vec::new());
     for (shard, response) in first {

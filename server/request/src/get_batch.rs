@@ -20,6 +20,7 @@ use super::consistency::{Lookup, ReadConsistency};
 use super::context::{Origin, RequestContext};
 use super::read::GET_BATCH_MAX;
 use super::response::value_bytes;
+use super::rings;
 use super::router::Router;
 use super::shard_request::open_keyspace;
 use super::trace::{RequestTrace, TraceStep};
@@ -88,7 +89,8 @@ impl Router {
             let remaining = message.len() - index;
             let batch_if_leader = || {
                 let group = self.parts.host.group(shard).filter(|group| group.leads())?;
-                Some(GetBatch::new(group, shard, keyspace.id, remaining))
+                let is_in_ring = rings::may_serve(rings::of_group(&group)?, keyspace.ring);
+                is_in_ring.then(|| GetBatch::new(group, shard, keyspace.id, remaining))
             };
             let gets = open.entry((shard, keyspace.id)).or_insert_with(batch_if_leader);
             let Some(batch) = gets else { continue };

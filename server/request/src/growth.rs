@@ -8,11 +8,13 @@
 use std::collections::BTreeSet;
 
 use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
-use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::command::{self, Change, Condition};
+
+use crate::router::Router;
 
 /// Longest TTL of an empty value that does not count as data. Members renew their keys this way,
 /// and workers claim a sweep, for at most a minute.
@@ -64,21 +66,42 @@ impl Effect {
     }
 }
 
-/// Returns whether a client's operation counts as adding data to the keyspace of this name.
-pub(super) fn grows(operation: &Operation, keyspace: &str) -> bool {
+impl Router {
+    /// Returns whether the keyspace of this name holds the queues or subscriptions of its ring.
+    pub(crate) fn has_consumers(&self, name: &str) -> bool {
+        // Most names need no look at the map.
+        (name.starts_with(QUEUES) || name.starts_with(SUBSCRIPTIONS))
+            && self.map().current().is_some_and(|map| {
+                map.keyspace(name).is_some_and(|keyspace| has_consumers(&map, keyspace))
+            })
+    }
+}
+
+fn has_consumers(map: &ShardMap, keyspace: &Keyspace) -> bool {
+    map.is_queues(keyspace) || map.is_subscriptions(keyspace)
+}
+
+/// Returns whether a client's operation counts as adding data. `has_consumers` describes its
+/// keyspace.
+pub(super) fn grows(operation: &Operation, has_consumers: bool) -> bool {
     match operation {
         Operation::Put(put) => {
             let effect = Effect::of_put(&put.value, put.ttl_ms);
             let names_version = is_if_version(put.condition.as_ref());
-            parts_grow(std::iter::once(Part { key: &put.key, effect, names_version }), keyspace)
+            parts_grow(
+                std::iter::once(Part { key: &put.key, effect, names_version }),
+                has_consumers,
+            )
         }
-        Operation::Write(write) => parts_grow(write.operations.iter().map(requested), keyspace),
+        Operation::Write(write) => {
+            parts_grow(write.operations.iter().map(requested), has_consumers)
+        }
         Operation::Commit(commit) => {
             let parts = commit.items.iter().filter_map(|item| match &item.kind {
                 Some(v1::commit_item::Kind::Operation(part)) => Some(requested(part)),
                 _ => None,
             });
-            parts_grow(parts, keyspace)
+            parts_grow(parts, has_consumers)
         }
         _ => false,
     }
@@ -88,7 +111,7 @@ pub(super) fn grows(operation: &Operation, keyspace: &str) -> bool {
 pub(crate) fn growth_of(map: &ShardMap, write: &command::Write) -> Growth {
     let keyspace = map.keyspace_by_id(KeyspaceId(write.keyspace));
     let mut parts = write.operations.iter().map(proposed);
-    if parts_grow(parts.clone(), keyspace.map_or("", |it| &it.name)) {
+    if parts_grow(parts.clone(), keyspace.is_some_and(|it| has_consumers(map, it))) {
         Growth::Adds
     } else if parts.all(|part| matches!(part.effect, Effect::Deletes | Effect::Keeps)) {
         Growth::Deletes
@@ -97,11 +120,11 @@ pub(crate) fn growth_of(map: &ShardMap, write: &command::Write) -> Growth {
     }
 }
 
-fn parts_grow<'a>(parts: impl Iterator<Item = Part<'a>> + Clone, keyspace: &str) -> bool {
+fn parts_grow<'a>(parts: impl Iterator<Item = Part<'a>> + Clone, has_consumers: bool) -> bool {
     use Effect::{Deletes, Marks, Puts, Updates};
     let written =
         parts.clone().filter(|part| matches!(part.effect, Marks | Puts | Updates)).count();
-    if keyspace != QUEUES && keyspace != SUBSCRIPTIONS {
+    if !has_consumers {
         return written > 0;
     }
     if parts.clone().map(|part| part.effect).eq([Marks]) {
@@ -172,8 +195,7 @@ mod tests {
             (vec![taken.clone(), taken, put("b", None), put("c", None)], true),
         ] {
             let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
-            let growth = [QUEUES, SUBSCRIPTIONS, "shop"].map(|keyspace| grows(&write, keyspace));
-            assert_eq!(growth, [adds_key, adds_key, true], "{write:?}");
+            assert_eq!((grows(&write, true), grows(&write, false)), (adds_key, true), "{write:?}");
         }
     }
 
@@ -189,7 +211,7 @@ mod tests {
             let value = value.into();
             let put = v1::PutRequest { value, ttl_ms, condition, ..Default::default() };
             let put = Operation::Put(put);
-            assert_eq!((grows(&put, QUEUES), grows(&put, "shop")), (adds_key, true), "{put:?}");
+            assert_eq!((grows(&put, true), grows(&put, false)), (adds_key, true), "{put:?}");
         }
     }
 }

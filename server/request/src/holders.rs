@@ -1,7 +1,9 @@
 //! Names the readers that hold old versions, in the errors that those versions may cause.
 
+use std::collections::BTreeMap;
+
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::shard_map::{KeyspaceId, RingId};
 use coracle_raft::apply::history::RETENTION_MS;
 use coracle_raft::clock::HybridTime;
 use parking_lot::Mutex;
@@ -14,16 +16,16 @@ const NAMED_MAX: usize = 3;
 /// A reader with a hold.
 #[derive(Clone, Debug)]
 pub(crate) struct Holder {
-    /// `None` if it holds all keyspaces.
+    /// `None` if it holds all keyspaces of its ring.
     pub(crate) keyspace: Option<u32>,
     pub(crate) version: u64,
     /// Its kind and name.
     pub(crate) name: String,
 }
 
-/// The subscriptions and backups that this node's last round has found.
+/// The subscriptions and backups that this node's last round in each ring has found.
 #[derive(Default)]
-pub(crate) struct Holders(pub(crate) Mutex<Vec<Holder>>);
+pub(crate) struct Holders(pub(crate) Mutex<BTreeMap<RingId, Vec<Holder>>>);
 
 impl Router {
     /// Adds the readers that are behind a keyspace's history to an error about space or size.
@@ -42,8 +44,11 @@ impl Router {
             (keyspace.is_none() || id == keyspace)
                 && HybridTime(holder.version).ms().saturating_add(history_ms) < now_ms
         };
-        let (scans, others) = (self.scans.holders(), self.holders.0.lock());
-        let mut behind: Vec<&Holder> = others.iter().chain(&scans).filter(is_behind).collect();
+        let (scans, by_ring) = (self.scans.holders(&map), self.holders.0.lock());
+        let own = keyspace.and_then(|id| map.keyspace_by_id(KeyspaceId(id))).map(|it| it.ring);
+        let rings = map.rings().filter(|ring| own.is_none_or(|own| own == ring.id()));
+        let others = rings.filter_map(|ring| by_ring.get(&ring.id())).flatten();
+        let mut behind: Vec<&Holder> = others.chain(&scans).filter(is_behind).collect();
         behind.sort_by_key(|holder| holder.version);
         behind.dedup_by(|one, other| one.name == other.name);
         let mut names: Vec<&str> = behind.iter().map(|holder| holder.name.as_str()).collect();

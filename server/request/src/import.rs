@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, fenced_name,
+    Keyspace, KeyspaceId, RingId, SYSTEM_KEYSPACE, ShardId, ShardMap, fenced_name,
 };
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -29,6 +29,7 @@ use super::commit::locked::locked;
 use super::context::{Origin, RequestContext};
 use super::error::{ServeError, mismatched};
 use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
+use super::rings;
 use super::router::{Router, VERSION_AHEAD_MS};
 use super::shard_request::{ShardOp, ShardRequest, open_keyspace};
 
@@ -167,7 +168,8 @@ fn find_keyspace<'a>(
     Ok(keyspace)
 }
 
-/// Returns one part for each shard with records. An import without records goes to all shards.
+/// Returns one part for each shard with records. An import without records goes to all of its
+/// ring.
 fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportArcRequest>, Fault> {
     let keyspace = find_keyspace(map, request)?;
     let mut by_shard: BTreeMap<ShardId, Vec<v1::ImportRecord>> = BTreeMap::new();
@@ -176,7 +178,7 @@ fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportA
     }
     let is_for_all = request.records.is_empty();
     let mut parts = Vec::new();
-    for shard in map.shards() {
+    for shard in map.ring(keyspace.ring).shards() {
         let records = by_shard.remove(&shard.id).unwrap_or_default();
         let Some(arc) = shard.arc.filter(|_| is_for_all || !records.is_empty()) else { continue };
         parts.push(v1::ImportArcRequest {
@@ -204,7 +206,8 @@ pub(super) fn resolve(
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     check_cluster(map, part.is_restore)?;
-    let Keyspace { id: keyspace, revision, .. } = *open_keyspace(map, &part.keyspace, origin)?;
+    let Keyspace { id: keyspace, ring, revision, .. } =
+        *open_keyspace(map, &part.keyspace, origin)?;
     let kind = match (part.is_restore, part.is_base) {
         (true, _) => ImportKind::Restore { revision },
         (false, true) => ImportKind::Base,
@@ -228,6 +231,7 @@ pub(super) fn resolve(
         epoch: 0,
         position: Some(part.start),
         keyspace,
+        ring: Some(ring),
         op,
     })
 }
@@ -311,14 +315,14 @@ async fn propose(group: &Group, part: Import, deadline: Instant) -> Result<u64, 
 }
 
 impl Router {
-    /// Returns the shards that this node leads, unless the cluster is a standby.
-    pub(crate) fn groups_past_imports(&self) -> Vec<Arc<Group>> {
+    /// Returns the shards of a ring that this node leads, unless the cluster is a standby.
+    pub(crate) fn groups_past_imports(&self, ring: RingId) -> Vec<Arc<Group>> {
         // No cluster becomes a standby after its start, so an old map only delays the end.
         if self.parts.map.current().is_none_or(|map| map.role() == v1::ClusterRole::Standby) {
             return Vec::new();
         }
         let mut groups = self.parts.host.groups();
-        groups.retain(|group| group.leads());
+        groups.retain(|group| group.leads() && rings::of_group(group) == Some(ring));
         groups
     }
 }

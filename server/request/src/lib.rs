@@ -19,12 +19,13 @@
 //! `commit` serves batches over several entities, and `conflict` counts what fails because of a
 //! rival.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
-//! [`queue`] hands out tasks.
+//! [`queue`] hands out tasks. `rings` keeps the requests and tasks of different rings apart.
 
 pub mod context;
 pub mod error;
 pub mod admission;
 pub mod request_ids;
+mod rings;
 mod consistency;
 mod read;
 mod scan_page;

@@ -4,7 +4,8 @@
 //! Applies only if the cached map agrees with the request's route. A caller with an older map gets
 //! `STALE_ROUTE` and refreshes.
 
-use coracle_proto::shard_map::{ShardId, ShardMap};
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::RingId;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
@@ -32,11 +33,13 @@ impl Router {
             let descriptor = group.descriptor().filter(|_| serves)?;
             // Epochs rise with every change of owner, so a lower epoch marks a previous owner.
             let is_later = descriptor.epoch >= request.epoch;
-            let owns = is_later && descriptor.owns(request.keyspace.0, position);
+            let owns = is_later
+                && request.is_for_ring(RingId(descriptor.ring))
+                && descriptor.owns(request.keyspace.0, position);
             owns.then(|| NewerOwner { shard: group.shard(), epoch: descriptor.epoch })
         };
         let owner = newest_owner(groups.iter().filter_map(as_owner))?;
-        differs_from_map(&map, owner.shard, position).then_some(owner)
+        (map.ring(request.ring?).locate(Position(position)).id != owner.shard).then_some(owner)
     }
 }
 
@@ -46,13 +49,10 @@ fn newest_owner(owners: impl Iterator<Item = NewerOwner>) -> Option<NewerOwner> 
     owners.max_by_key(|owner| owner.epoch)
 }
 
-/// Returns whether the shard map assigns `position` to a different shard.
-fn differs_from_map(map: &ShardMap, shard: ShardId, position: u64) -> bool {
-    map.locate(coracle_proto::ring::Position(position)).id != shard
-}
-
 #[cfg(test)]
 mod tests {
+    use coracle_proto::shard_map::ShardId;
+
     use super::*;
 
     #[test]

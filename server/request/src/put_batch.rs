@@ -25,7 +25,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::Permit;
-use super::authorize::{charge, may_batch};
+use super::authorize::may_batch;
 use super::context::RequestContext;
 use super::growth::Growth;
 use super::response::{self, WriteKind, payload_bytes};
@@ -145,8 +145,7 @@ impl<'a, T> PutBatch<'a, T> {
         let Some(put) = &request.operation else { return Ok(false) };
         let Some((mut write, permit, _turn)) = self.admit(put, bytes) else { return Ok(false) };
         // Last, because the single-operation path would charge the put again.
-        let charged = charge(self.rights, put, self.keyspace.0, bytes);
-        charged.map_err(|fault| self.router.name_holders(fault, self.keyspace))?;
+        self.router.charge(self.rights, put, self.keyspace.0, bytes)?;
         let mut operation = request.operation.take().expect("it was admitted");
         if let Some(Some(id)) = shard_request::request_id(&mut operation) {
             self.rights.separate_id(id, self.ctx.id_secret);

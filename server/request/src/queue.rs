@@ -14,11 +14,11 @@ mod take;
 mod entry;
 
 use bytes::Bytes;
-use coracle_proto::feed_keys::QUEUES;
+use coracle_proto::feed_keys::{self, QUEUES};
 use coracle_proto::queue::{Receipt, Settlement, Terms};
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
 use coracle_proto::v1::queue_request::Kind;
 use coracle_proto::{formats, v1};
 use coracle_raft::apply::{Outcome, Reply};
@@ -35,6 +35,7 @@ use crate::growth::Growth;
 use crate::request_ids::required_id;
 use crate::response;
 use crate::router::Router;
+pub use crate::shard_request::queue_keyspace_name as keyspace_name;
 use crate::shard_request::{self, ShardOp, ShardRequest};
 use crate::trace::RequestTrace;
 pub use entry::wait_within;
@@ -92,7 +93,9 @@ pub(crate) fn resolve(
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
     formats::require(map.active_version(), formats::QUEUE_CALLS, "a call of QueueService")?;
-    let keyspace = shard_request::open_keyspace(map, QUEUES, origin)?;
+    let keyspace =
+        shard_request::open_keyspace(map, shard_request::queue_keyspace(request), origin)?;
+    check_keyspace(map, keyspace)?;
     let checked_id = |id: &Option<v1::RequestId>| {
         let id = required_id(id.as_ref())?;
         keyspace.check_request_id(id.created_ms).map(|()| id)
@@ -123,13 +126,26 @@ pub(crate) fn resolve(
     queue_keys::check_name("queue", &queue, NAME_MAX)?;
     let (prefix, some_key) = (queue_keys::prefix(&queue), QueueKey::Dead(0).encode(&queue));
     if keyspace.rule.entity(&some_key) != prefix {
-        let message = "keyspace \"queues\" has another entity rule than the delimiter \"/\": move \
-                       its keys elsewhere, delete it, and run `coracle queue create`";
+        let message = format!(
+            "keyspace {:?} has another entity rule than the delimiter \"/\": move its keys \
+             elsewhere, delete it, and run `coracle queue create`",
+            keyspace.name
+        );
         return Err(Fault::new(Reason::CrossEntity, message));
     }
     let entity = Entity { keyspace: keyspace.id.0, position: map.position_of(keyspace, &prefix).0 };
     let call = ShardOp::Queue(Box::new(QueueCall { queue, entity, action }));
-    Ok(shard_request::at_entity(map, entity, request.route, call))
+    Ok(shard_request::at_entity(map.ring(keyspace.ring), entity, request.route, call))
+}
+
+/// Checks that a keyspace holds the queues of its ring.
+pub fn check_keyspace(map: &ShardMap, keyspace: &Keyspace) -> Result<(), Fault> {
+    if map.is_queues(keyspace) {
+        return Ok(());
+    }
+    let queues = feed_keys::name_in(QUEUES, map.ring(keyspace.ring).name());
+    let message = format!("keyspace {} holds no queues: name the keyspace {queues}", keyspace.name);
+    Err(Fault::invalid("keyspace", message))
 }
 
 impl Router {

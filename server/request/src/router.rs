@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{META_SHARD, NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{META_SHARD, NodeId, RingId, ShardId, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{features, limits, v1};
@@ -464,9 +464,15 @@ impl Router {
             request.check_keyspace(ctx.keyspace_id)?;
             let descriptor =
                 self.parts.host.group(request.shard).and_then(|group| group.descriptor());
-            let epoch = map.shard(request.shard).map(|shard| shard.epoch.0);
-            let epoch = descriptor.as_ref().map(|descriptor| descriptor.epoch).or(epoch);
-            shard_request::check_epoch(&map, &request, epoch)?;
+            let known = match &descriptor {
+                Some(descriptor) => Some((RingId(descriptor.ring), descriptor.epoch)),
+                None => map.shard(request.shard).map(|shard| (shard.ring, shard.epoch.0)),
+            };
+            // A route may name any shard, and one of another ring may hold the same position.
+            if known.is_some_and(|(ring, _)| !request.is_for_ring(ring)) {
+                return Err(error::stale_route(Some(&map), request.shard, None));
+            }
+            shard_request::check_epoch(&map, &request, known.map(|(_, epoch)| epoch))?;
             // The replica's descriptor overrides the shard map.
             let owned = descriptor.is_some_and(|descriptor| match request.position {
                 Some(position) => descriptor.owns(request.keyspace.0, position),

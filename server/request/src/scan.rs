@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::{self, SCAN_PAGE_BYTES};
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::SYSTEM_KEYSPACE;
+use coracle_proto::shard_map::{RingId, SYSTEM_KEYSPACE};
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_storage_env::Exec;
@@ -69,6 +69,8 @@ pub struct Scan {
     router: Arc<Router>,
     request: v1::ScanRequest,
     ctx: RequestContext,
+    /// The keyspace's ring.
+    ring: RingId,
     /// Scan position after the last page built.
     token: ScanToken,
     /// The prefetched page, and the scan position before it.
@@ -121,9 +123,9 @@ impl Scan {
             // The cluster's own records are one entity by definition, outside the ring.
             let one_shard =
                 has_route || keyspace.id == SYSTEM_KEYSPACE || spec.entity(keyspace).is_some();
-            Ok((one_shard, spec))
+            Ok((one_shard, keyspace.ring, spec))
         };
-        let (one_shard, spec) = match resolve() {
+        let (one_shard, ring, spec) = match resolve() {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 router.refresh(ctx.deadline).await;
                 resolve()?
@@ -149,6 +151,7 @@ impl Scan {
             router,
             request,
             ctx,
+            ring,
             page_bytes,
             reservation,
             exec: None,
@@ -295,7 +298,7 @@ impl Scan {
             Some(lanes) => lanes,
             None => {
                 let (router, request) = (&self.router, &self.request);
-                let (version, fixed) = fix(router, &self.token, request, ctx).await?;
+                let (version, fixed) = fix(router, self.ring, &self.token, request, ctx).await?;
                 self.token.version = version;
                 self.version.send_replace(Some(version));
                 let lanes = open_lanes(router, &self.token, request, fixed, ctx).await?;

@@ -11,11 +11,11 @@
 //! A new leader, also that of a split's child, finds the hold in the replicated state, and keeps it
 //! until the minute that its [`Mark`] names.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_raft::command::Hold;
@@ -164,7 +164,7 @@ impl ScanHolds {
     /// Records that a reader may come back with a token of this version, even after its scan's end.
     pub(crate) fn record_token(&self, keyspace: u32, version: u64) {
         self.tokens.lock().add(keyspace, version, Instant::now() + NEEDED_FOR);
-        self.has_served.notify_one();
+        self.has_served.notify_waiters();
     }
 
     /// Records the version of a page that a client has read by itself, unless it is the last.
@@ -182,7 +182,7 @@ impl ScanHolds {
         }
         let readers = open.get(&id).map_or(0, |(readers, _)| *readers);
         open.insert(id, (readers.saturating_add(is_new.into()).max(1), until));
-        self.has_served.notify_one();
+        self.has_served.notify_waiters();
     }
 
     /// Records that a reader of an open scan has ended.
@@ -259,13 +259,17 @@ impl ScanHolds {
     }
 
     /// Lists the oldest scan of each keyspace. Every shard is told the same, so any one serves.
-    pub(crate) fn holders(&self) -> Vec<Holder> {
-        let spans = self.named.lock().values().next().map(Named::spans).unwrap_or_default();
+    pub(crate) fn holders(&self, map: &ShardMap) -> Vec<Holder> {
+        // All shards of a ring are told the same.
+        let (named, mut rings) = (self.named.lock(), BTreeSet::new());
+        let firsts =
+            named.iter().filter(|(id, _)| map.shard(**id).is_some_and(|it| rings.insert(it.ring)));
+        let spans = firsts.take(map.rings().count()).flat_map(|(_, named)| named.spans());
         let holder = |(keyspace, (version, _))| {
             let name = "a scan or export".to_owned();
             Holder { keyspace: Some(keyspace), version, name }
         };
-        spans.into_iter().map(holder).collect()
+        spans.map(holder).collect()
     }
 
     /// Adds what scans need to a shard's `holds`, and orders them by keyspace.

@@ -5,8 +5,9 @@ mod fields;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::ring::Position;
 use coracle_proto::shard_map::{
-    Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, split_fence,
+    Keyspace, KeyspaceId, Ring, RingId, SYSTEM_KEYSPACE, ShardId, ShardMap, split_fence,
 };
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, limits, v1};
@@ -20,13 +21,14 @@ use super::error;
 use super::queue::{self, QueueCall};
 use super::request_ids::required_id;
 use super::response::WriteKind;
+use super::rings;
 use super::scan_page::{FixSpec, PageSpec};
 
-pub use fields::is_write;
 pub(crate) use fields::{
-    first_key, has_route, is_wait, name_of, request_id, requested_keyspace, shard_of_first_key,
-    with_route,
+    first_key, has_route, is_wait, name_of, queue_keyspace, request_id, requested_keyspace,
+    shard_of_first_key, with_route,
 };
+pub use fields::{is_write, queue_keyspace_name};
 
 /// A validated operation and its target shard.
 pub(crate) struct ShardRequest {
@@ -36,6 +38,8 @@ pub(crate) struct ShardRequest {
     /// Ring position of the keys; `None` if the operation addresses the whole shard.
     pub(crate) position: Option<u64>,
     pub(crate) keyspace: KeyspaceId,
+    /// The keyspace's ring; `None` if any shard may serve the operation.
+    pub(crate) ring: Option<RingId>,
     pub(crate) op: ShardOp,
 }
 
@@ -108,12 +112,17 @@ impl ShardRequest {
     /// Returns whether the cached map assigns the key to a different shard than the caller did.
     /// Only the replica's descriptor can show which is outdated.
     pub(crate) fn differs_from(&self, map: &ShardMap) -> bool {
-        let located = match (self.keyspace, self.position) {
+        let located = match (self.keyspace, self.ring.zip(self.position)) {
             (SYSTEM_KEYSPACE, _) => Some(map.meta().id),
-            (_, Some(position)) => Some(map.locate(coracle_proto::ring::Position(position)).id),
+            (_, Some((ring, position))) => Some(map.ring(ring).locate(Position(position)).id),
             (_, None) => map.shard(self.shard).map(|shard| shard.id),
         };
         located != Some(self.shard)
+    }
+
+    /// Returns whether a shard of this ring may serve the operation.
+    pub(crate) fn is_for_ring(&self, of_shard: RingId) -> bool {
+        self.ring.is_none_or(|wanted| rings::may_serve(of_shard, wanted))
     }
 
     /// Checks that the keyspace is the one for which the caller was authorized, unless that is 0.
@@ -224,19 +233,19 @@ pub(crate) fn resolve(
     }
 }
 
-/// Addresses work to the shard in `route`, or else to the entity's.
+/// Addresses work to the shard in `route`, or else to the entity's in `ring`.
 pub(crate) fn at_entity(
-    map: &ShardMap,
+    ring: Ring<'_>,
     entity: command::Entity,
     route: Option<v1::Route>,
     op: ShardOp,
 ) -> ShardRequest {
     let (shard, epoch) = match route.filter(|route| route.shard != 0) {
         Some(route) => (ShardId(route.shard), route.shard_epoch),
-        None => (map.locate(coracle_proto::ring::Position(entity.position)).id, 0),
+        None => (ring.locate(Position(entity.position)).id, 0),
     };
     let (position, keyspace) = (Some(entity.position), KeyspaceId(entity.keyspace));
-    ShardRequest { shard, epoch, position, keyspace, op }
+    ShardRequest { shard, epoch, position, keyspace, ring: Some(ring.id()), op }
 }
 
 /// Builds the error for a name that no longer stands for the keyspace that the sender meant.
@@ -300,11 +309,11 @@ fn pin_version(
         return Err(Fault::invalid("route.shard", "pinning a version requires a shard id"));
     }
     // A pin reads and writes no key, so it needs no fence.
-    let keyspace = find_keyspace(map, &request.keyspace, origin)?.0.id;
+    let Keyspace { id: keyspace, ring, .. } = *find_keyspace(map, &request.keyspace, origin)?.0;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
     let v1::PinVersionRequest { version, until_ms, holder, keep_ms, .. } = *request;
     let op = ShardOp::Pin { version, until_ms, holder, keep_ms };
-    Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, ring: Some(ring), op })
 }
 
 fn delete_range(
@@ -314,12 +323,8 @@ fn delete_range(
 ) -> Result<ShardRequest, Fault> {
     let keyspace = open_keyspace(map, &request.keyspace, origin)?;
     let spec = RangeSpec::new(map, keyspace, request)?;
-    let position = spec.position();
-    let route = request.only_shard.filter(|route| route.shard != 0);
-    let shard = route.map_or_else(|| map.locate(position).id, |route| ShardId(route.shard));
-    let epoch = route.map_or(0, |route| route.shard_epoch);
-    let (position, keyspace) = (Some(position.0), keyspace.id);
-    Ok(ShardRequest { shard, epoch, position, keyspace, op: ShardOp::DeleteRange(spec) })
+    let entity = command::Entity { keyspace: keyspace.id.0, position: spec.position().0 };
+    Ok(at_entity(map.ring(keyspace.ring), entity, request.only_shard, ShardOp::DeleteRange(spec)))
 }
 
 fn fix_version(
@@ -332,18 +337,18 @@ fn fix_version(
         return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
     }
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-    let (keyspace, page) = match request.page.as_deref() {
+    let (keyspace, ring, page) = match request.page.as_deref() {
         Some(page) => {
             limits::check_scan(page)?;
             let keyspace = open_keyspace(map, &page.keyspace, origin)?;
             keyspace.check_version(request.version)?;
-            (keyspace.id, Some(PageSpec::new(map, keyspace, page)?))
+            (keyspace.id, Some(keyspace.ring), Some(PageSpec::new(map, keyspace, page)?))
         }
         // Never sent to the meta group.
-        None => (coracle_proto::shard_map::DEFAULT_KEYSPACE, None),
+        None => (coracle_proto::shard_map::DEFAULT_KEYSPACE, None, None),
     };
     let op = ShardOp::Fix(FixSpec { version: request.version, proposed: request.from, page });
-    Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, ring, op })
 }
 
 /// Location of a key or entity.
@@ -352,12 +357,13 @@ struct Location {
     epoch: u64,
     position: Option<u64>,
     keyspace: KeyspaceId,
+    ring: RingId,
 }
 
 impl Location {
     fn with_op(self, op: ShardOp) -> ShardRequest {
-        let Location { shard, epoch, position, keyspace } = self;
-        ShardRequest { shard, epoch, position, keyspace, op }
+        let Location { shard, epoch, position, keyspace, ring } = self;
+        ShardRequest { shard, epoch, position, keyspace, ring: Some(ring), op }
     }
 }
 
@@ -367,10 +373,16 @@ fn locate(map: &ShardMap, keyspace: &Keyspace, key: &[u8], route: Option<&v1::Ro
     let shard = match route {
         Some(route) => ShardId(route.shard),
         None if keyspace.id == SYSTEM_KEYSPACE => map.meta().id,
-        None => map.locate(position).id,
+        None => map.ring(keyspace.ring).locate(position).id,
     };
     let epoch = route.map_or(0, |route| route.shard_epoch);
-    Location { shard, epoch, position: Some(position.0), keyspace: keyspace.id }
+    Location {
+        shard,
+        epoch,
+        position: Some(position.0),
+        keyspace: keyspace.id,
+        ring: keyspace.ring,
+    }
 }
 
 fn batch_get(
@@ -400,7 +412,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Sha
         (None, _) if keyspace.id == SYSTEM_KEYSPACE => locate(map, keyspace, b"", None),
         (None, Some(route)) => {
             let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-            Location { shard, epoch, position: None, keyspace: keyspace.id }
+            Location { shard, epoch, position: None, keyspace: keyspace.id, ring: keyspace.ring }
         }
         (None, None) => {
             let message =

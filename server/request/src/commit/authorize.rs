@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
@@ -12,7 +11,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 
 use crate::admission::Permit;
-use crate::authorize::{PendingAudit, charge, is_audited};
+use crate::authorize::{PendingAudit, is_audited};
 use crate::context::RequestContext;
 use crate::error::mismatched;
 use crate::router::Router;
@@ -49,8 +48,7 @@ impl Router {
             shares.push((share, keyspace, share_bytes));
         }
         for (share, keyspace, share_bytes) in &shares {
-            let charged = charge(rights, share, *keyspace, *share_bytes);
-            charged.map_err(|fault| self.name_holders(fault, KeyspaceId(*keyspace)))?;
+            self.charge(rights, share, *keyspace, *share_bytes)?;
         }
         let keyspace_ids: Vec<u32> = request.items.iter().map(|item| ids[&item.keyspace]).collect();
         let _turn = self.take_turn(rights, keyspace_ids[0], bytes, ctx).await?;

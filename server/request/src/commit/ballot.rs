@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use coracle_proto::reason::Reason;
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{RingId, ShardId};
 use coracle_proto::trace_context::TraceContext;
 use coracle_raft::command::{
     Action, Cause, Entity, Prepared, Refusal, Step, StepOutcome, Terms, Vote,
@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::batch::{Batch, Part};
 use super::pace::Timeouts;
 use super::{RETRY_PAUSE, decision};
-use crate::error;
 use crate::router::Router;
+use crate::{error, rings};
 
 /// Leases after which a step that the router has given up on is not sent again. With the router's
 /// own retries, they cover an election.
@@ -133,12 +133,13 @@ impl<'a> Ballot<'a> {
     /// the locks that it lists, and every other lock is discarded as soon as its vote is known.
     pub(super) async fn finish(mut self, committed: Option<Locked>) {
         let (router, trace, mut sent) = (self.router, self.trace, FuturesUnordered::new());
+        let ring = self.batch.ring;
         loop {
             for lock in std::mem::take(&mut self.locks) {
                 if committed.as_ref().is_some_and(|committed| !committed.contains(&lock)) {
                     let step = self.discard_of(lock.0, lock.1);
                     // Recovery ends the locks that this misses.
-                    sent.push(async move { drop(router.send_cleanup(&step, trace).await) });
+                    sent.push(async move { drop(router.send_cleanup(&step, ring, trace).await) });
                 }
             }
             tokio::select! {
@@ -158,7 +159,8 @@ impl<'a> Ballot<'a> {
         for (at, step) in steps {
             missing.insert(at, step.write.entity());
             self.open.push(Box::pin(async move {
-                (at, router.ask(&batch.parts[at].keyspace, &step, timeouts.step, trace).await)
+                let place = (batch.ring, batch.parts[at].keyspace.as_str());
+                (at, router.ask(place, &step, timeouts.step, trace).await)
             }));
         }
         self.began = began;
@@ -172,7 +174,7 @@ impl<'a> Ballot<'a> {
             votes.insert(at, vote);
         }
         if !is_refused || timeouts.refused >= timeouts.wait {
-            missing.values().for_each(|entity| router.record_silence(*entity));
+            missing.values().for_each(|entity| router.record_silence(batch.ring, *entity));
         }
         let unanswered = |entity| Err(Refusal { entity, version: 0, cause: Cause::Unanswered });
         votes.into_values().flatten().chain(missing.into_values().map(unanswered)).collect()
@@ -188,7 +190,7 @@ impl Router {
     pub(super) fn silent_parts(&self, batch: &Batch) -> Vec<usize> {
         let (pace, mut silent) = (self.transactions.pace.lock(), BTreeMap::new());
         for (at, part) in batch.parts.iter().enumerate().skip(1).filter(|_| pace.has_silent()) {
-            if let Some(shard) = self.shard_of_entity(part.write.entity())
+            if let Some(shard) = self.shard_of_entity(batch.ring, part.write.entity())
                 && pace.is_silent(shard, Instant::now())
             {
                 silent.insert(shard, at);
@@ -201,14 +203,14 @@ impl Router {
     /// unavailable.
     pub(super) async fn ask(
         &self,
-        keyspace: &str,
+        (ring, keyspace): (RingId, &str),
         step: &Step,
         timeout: Duration,
         trace: Option<TraceContext>,
     ) -> Result<StepOutcome, Refusal> {
         let (entity, began) = (step.write.entity(), Instant::now());
         let outcome = loop {
-            let fault = match self.send_step(step, keyspace, began + timeout, trace).await {
+            let fault = match self.send_step(step, (ring, keyspace), began + timeout, trace).await {
                 Ok(it @ (StepOutcome::Voted(_) | StepOutcome::MembersVoted(..))) => break it,
                 Ok(outcome) if step.action.is_cleanup() => break outcome,
                 Ok(_) => error::mismatched(),
@@ -218,7 +220,7 @@ impl Router {
             if is_final || began.elapsed() >= self.leases(RETRY_LEASES) {
                 let refusal = decision::refusal(entity, &fault);
                 if refusal.cause == Cause::Unanswered {
-                    self.record_silence(entity);
+                    self.record_silence(ring, entity);
                 }
                 return Err(refusal);
             }
@@ -226,19 +228,21 @@ impl Router {
         };
         // An answer from the leader's memory says nothing about its log.
         let has_entry = !matches!(step.action, Action::Reserve { .. } | Action::Release);
-        if let Some(shard) = self.shard_of_entity(entity).filter(|_| has_entry) {
+        if let Some(shard) = self.shard_of_entity(ring, entity).filter(|_| has_entry) {
             self.transactions.pace.lock().record_answer(shard, began.elapsed(), Instant::now());
         }
         Ok(outcome)
     }
 
-    fn record_silence(&self, entity: Entity) {
-        if let Some(shard) = self.shard_of_entity(entity) {
+    fn record_silence(&self, ring: RingId, entity: Entity) {
+        if let Some(shard) = self.shard_of_entity(ring, entity) {
             self.transactions.pace.lock().record_silence(shard, Instant::now());
         }
     }
 
-    pub(super) fn shard_of_entity(&self, entity: Entity) -> Option<ShardId> {
-        Some(self.parts.map.current()?.locate(Position(entity.position)).id)
+    /// Returns the shard of an entity that takes part in a batch of `ring`.
+    pub(super) fn shard_of_entity(&self, ring: RingId, entity: Entity) -> Option<ShardId> {
+        let map = self.parts.map.current()?;
+        Some(rings::of_entity(&map, entity, ring).locate(Position(entity.position)).id)
     }
 }

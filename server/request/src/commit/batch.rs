@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{Keyspace, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::shard_map::{Keyspace, RingId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::{entity, formats, limits, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
+use coracle_storage_env::Mutant;
 
 use crate::context::Origin;
 use crate::request_ids::required_id;
@@ -21,6 +22,8 @@ use crate::shard_request::{
 pub(crate) struct Batch {
     /// The home, then the participants. Never empty.
     pub(super) parts: Vec<Part>,
+    /// The ring of all its keyspaces.
+    pub(super) ring: RingId,
     /// Whether it must fail rather than take two phases, for which it may have too many entities.
     pub(super) one_shard: bool,
     /// The sum of [`Write::weight`].
@@ -43,7 +46,7 @@ pub(super) struct Part {
 }
 
 impl Batch {
-    pub(super) fn new(parts: Vec<Part>, one_shard: bool) -> Batch {
+    pub(super) fn new(parts: Vec<Part>, ring: RingId, one_shard: bool) -> Batch {
         let operations = parts.iter().flat_map(|part| &part.write.operations);
         let keys = operations.map(|operation| match &operation.change {
             Change::CheckRange(range) => range.keys as usize,
@@ -51,7 +54,7 @@ impl Batch {
         });
         let checks_few_keys = keys.sum::<usize>() <= limits::DELETE_RANGE_KEYS_MAX;
         let weight = parts.iter().map(|part| part.write.weight()).sum();
-        Batch { parts, one_shard, weight, checks_few_keys }
+        Batch { parts, ring, one_shard, weight, checks_few_keys }
     }
 
     pub(super) fn home(&self) -> &Write {
@@ -82,9 +85,12 @@ pub(crate) fn resolve(
     }
     let id = required_id(request.request_id.as_ref())?;
     let (mut parts, mut places) = (Vec::<Part>::new(), BTreeMap::new());
+    let mut first = None;
     for (index, item) in request.items.iter().enumerate() {
         let authorized = request.keyspace_ids.get(index).copied();
         let keyspace = check_open(map, &item.keyspace, authorized, &id, origin)?;
+        check_same_ring(map, first.get_or_insert(keyspace), keyspace)
+            .map_err(|it| it.with(metadata::ITEM, index))?;
         let operation =
             convert(map, keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
         let (keyspace, position) = (keyspace.id.0, map.position_of(keyspace, &operation.key).0);
@@ -100,8 +106,27 @@ pub(crate) fn resolve(
     if !request.one_shard {
         limits::check_commit_entities(parts.len())?;
     }
-    let batch = Batch::new(parts, request.one_shard);
-    Ok(at_entity(map, batch.home().entity(), request.route, ShardOp::Commit(batch)))
+    let ring = first.expect("a checked batch has an item").ring;
+    let batch = Batch::new(parts, ring, request.one_shard);
+    Ok(at_entity(map.ring(ring), batch.home().entity(), request.route, ShardOp::Commit(batch)))
+}
+
+/// Refuses a batch over two rings. Its home would store values of the other ring, and a cut link
+/// would leave keys locked. The home's leader validates a forwarded batch again.
+fn check_same_ring(map: &ShardMap, first: &Keyspace, other: &Keyspace) -> Result<(), Fault> {
+    if first.ring == other.ring || Mutant::AdmitsCrossRing.enabled() {
+        return Ok(());
+    }
+    let place =
+        |it: &Keyspace| format!("keyspace {} in ring {}", it.name, map.ring(it.ring).name());
+    let message = format!(
+        "a batch or a writing transaction must stay in one ring, but this one names {} and {}: \
+         push a task in the local transaction, and let a worker apply it in the other ring; see \
+         docs/regions.md",
+        place(first),
+        place(other)
+    );
+    Err(Fault::new(Reason::CrossRing, message).with(metadata::KEYSPACE, &other.name))
 }
 
 /// Keeps steps out of the logs until every node can apply them.

@@ -151,7 +151,7 @@ fn item_of(batch: &Batch, entity: Entity, operation: u32) -> Option<usize> {
 fn error_of(batch: &Batch, refusal: Refusal, served: v1::Served, map: &ShardMap) -> Fault {
     let decided = |fault: Fault| with_position(fault, served).with_outcome(Outcome::NotApplied);
     let invalid = |message: &str| decided(Fault::new(Reason::InvalidArgument, message));
-    let shard = map.locate(Position(refusal.entity.position)).id;
+    let shard = map.ring(batch.ring).locate(Position(refusal.entity.position)).id;
     let abort = |cause: AbortCause, what: &str| {
         let message = format!("the batch was aborted, because shard {shard} {what}");
         Fault::aborted(cause, message).with(metadata::SHARD, shard)

@@ -25,6 +25,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{BatchName, batch_name};
+use crate::rings;
 use crate::router::Router;
 
 /// Age in leases from which a lock past its deadline is a problem. With the usual span, recovery
@@ -72,7 +73,9 @@ impl Router {
             return;
         }
         let shard = match record.participants[..] {
-            [(entity, _)] if !Mutant::ForgetsRecordEarly.enabled() => self.shard_of_entity(entity),
+            [(entity, _)] if !Mutant::ForgetsRecordEarly.enabled() => {
+                rings::of_group(group).and_then(|ring| self.shard_of_entity(ring, entity))
+            }
             _ => None,
         };
         let Some(shard) = shard else { return self.resolve_alone(group, record.clone()) };
@@ -151,17 +154,18 @@ impl Router {
 
     /// Makes one attempt to end a round's locks on a shard.
     fn recall_round(&self, group: &Arc<Group>, recall: Step) {
+        let Some(ring) = rings::of_group(group) else { return };
         let name = batch_name(recall.write.entity(), &recall.write.id);
         let (chore, group) = (Chore::Round(group.shard(), name), group.clone());
         if !self.transactions.tended.lock().insert(chore) {
             return;
         }
         self.spawn("recall a round", move |router| async move {
-            if let Ok(StepOutcome::Found(record)) = router.send_cleanup(&recall, None).await {
+            if let Ok(StepOutcome::Found(record)) = router.send_cleanup(&recall, ring, None).await {
                 let (router, mut sent) = (&router, Vec::new());
                 for lock in group.locks().iter().filter(|it| batch_name(it.home, &it.id) == name) {
                     let ending = lock.ending(record.as_ref());
-                    sent.push(async move { drop(router.send_cleanup(&ending, None).await) });
+                    sent.push(async move { drop(router.send_cleanup(&ending, ring, None).await) });
                 }
                 join_all(sent).await;
             }
@@ -212,7 +216,7 @@ impl Router {
         exists: &(dyn Fn(&Locks) -> bool + Sync),
     ) -> Option<StepOutcome> {
         while locks_to_tend(group).is_some_and(|locks| exists(&locks)) {
-            match self.send_cleanup(step, None).await {
+            match self.send_cleanup(step, rings::of_group(group)?, None).await {
                 Ok(outcome) => return Some(outcome),
                 Err(fault) => tracing::debug!(shard = group.shard().0, %fault, "a step has failed"),
             }
@@ -235,11 +239,12 @@ impl Router {
         let (mut shards, mut homes, mut oldest_ms) = (BTreeSet::new(), BTreeSet::new(), 0);
         for group in self.parts.host.groups() {
             let Some(locks) = locks_to_tend(&group) else { continue };
+            let Some(ring) = rings::of_group(&group) else { continue };
             for lock in locks.iter() {
                 let age_ms = now_ms.saturating_sub(HybridTime(lock.version).ms());
                 if age_ms > age_max_ms && HybridTime(lock.deadline).ms() < now_ms {
                     shards.insert(group.shard().0);
-                    homes.insert(map.locate(Position(lock.home.position)).id.0);
+                    homes.insert(map.ring(ring).locate(Position(lock.home.position)).id.0);
                     oldest_ms = oldest_ms.max(age_ms);
                 }
             }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::RingId;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
@@ -239,7 +240,8 @@ impl Round<'_> {
 
     async fn ask(&self, entity: Entity, action: Action) -> Result<StepOutcome, Cause> {
         let (step, timeout) = (Step::at(entity, self.id, action), self.router.timeouts(0).span);
-        self.router.ask("", &step, timeout, None).await.map_err(|refusal| refusal.cause)
+        let place = (RingId(self.lane.shard.ring), "");
+        self.router.ask(place, &step, timeout, None).await.map_err(|refusal| refusal.cause)
     }
 
     /// Ends the reservations that are left. One that this misses expires.
@@ -280,7 +282,7 @@ impl Round<'_> {
         }
         let mut parts = vec![empty(&members[0].batch.parts[0])];
         parts.extend(participants.into_values());
-        Batch::new(parts, false)
+        Batch::new(parts, members[0].batch.ring, false)
     }
 
     /// Returns the members that all their participants have accepted, and sends the others away.
@@ -395,7 +397,8 @@ impl Round<'_> {
 
     /// Returns the locks that have committed and may still exist, if the home answers.
     async fn recall(&self, home: Entity) -> Option<Locked> {
-        match self.router.send_cleanup(&Step::at(home, self.id, Action::Recall), None).await {
+        let recall = Step::at(home, self.id, Action::Recall);
+        match self.router.send_cleanup(&recall, RingId(self.lane.shard.ring), None).await {
             Ok(StepOutcome::Found(record)) => Some(record.map_or(Vec::new(), |it| it.participants)),
             _ => None,
         }

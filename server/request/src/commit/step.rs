@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, RingId, ShardMap};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -29,6 +29,7 @@ use crate::delete_step::check_ranges;
 use crate::error::{ServeError, mismatched};
 use crate::growth::growth_of;
 use crate::response::rejection;
+use crate::rings;
 use crate::router::Router;
 use crate::shard_request::{ShardOp, ShardRequest, at_entity};
 
@@ -55,7 +56,8 @@ pub(crate) fn resolve(
     let step = Step::decode(request.step.clone());
     let step = step.map_err(|error| Fault::invalid("step", error.to_string()))?;
     check(map, &step, &request.keyspace, origin)?;
-    Ok(at_entity(map, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
+    let ring = rings::of_entity(map, step.write.entity(), RingId(request.ring));
+    Ok(at_entity(ring, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
 }
 
 /// Validates a step from a node. Only a prepare needs an open keyspace: the other steps end locks,
@@ -96,28 +98,31 @@ impl Router {
     pub(super) async fn send_cleanup(
         &self,
         step: &Step,
+        ring: RingId,
         trace: Option<TraceContext>,
     ) -> Result<StepOutcome, Fault> {
-        self.send_step(step, "", Instant::now() + self.timeouts(0).step, trace).await
+        self.send_step(step, (ring, ""), Instant::now() + self.timeouts(0).step, trace).await
     }
 
-    /// Has a step applied by `deadline`. Only a prepare needs the name of its `keyspace`.
+    /// Has a step applied in `ring` by `deadline`. Only a prepare needs the name of its `keyspace`.
     pub(super) async fn send_step(
         &self,
         step: &Step,
-        keyspace: &str,
+        (ring, keyspace): (RingId, &str),
         deadline: Instant,
         trace: Option<TraceContext>,
     ) -> Result<StepOutcome, Fault> {
         // A list belongs to no trace.
         if fits_list(step)
             && trace.is_none_or(|trace| !trace.sampled)
-            && let Some(result) = self.send_in_list((step.clone(), keyspace.into()), deadline).await
+            && let Some(result) =
+                self.send_in_list((step.clone(), keyspace.into()), ring, deadline).await
         {
             return result;
         }
         let (step, keyspace) = (step.encode(), keyspace.to_owned());
-        let operation = Operation::Step(v1::StepRequest { step, keyspace, route: None });
+        let operation =
+            Operation::Step(v1::StepRequest { step, keyspace, route: None, ring: ring.0 });
         let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
         let ctx = RequestContext { trace, deadline, ..ctx };
         match Box::pin(self.execute(operation, &ctx)).await? {

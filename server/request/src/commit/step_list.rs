@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{NodeId, RingId, ShardId, ShardMap};
 use coracle_proto::{formats, peer};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Action, Change, Step, StepOutcome};
@@ -28,6 +28,7 @@ use super::step;
 use crate::context::{Origin, RequestContext};
 use crate::error::mismatched;
 use crate::feed::peers::decode_error;
+use crate::rings;
 use crate::router::Router;
 use crate::target::{AttemptHistory, RouteTarget, choose_target};
 
@@ -93,8 +94,13 @@ pub(crate) fn is_steps_request(body: &[u8]) -> bool {
 
 impl Router {
     /// Sends a step in the next list for its shard.
-    pub(super) async fn send_in_list(&self, step: NamedStep, deadline: Instant) -> Listed {
-        let shard = self.shard_of_entity(step.0.write.entity())?;
+    pub(super) async fn send_in_list(
+        &self,
+        step: NamedStep,
+        ring: RingId,
+        deadline: Instant,
+    ) -> Listed {
+        let shard = self.shard_of_entity(ring, step.0.write.entity())?;
         let (sender, receiver) = oneshot::channel();
         if self.transactions.steps.join(shard, (step, (deadline, sender))) {
             self.spawn("steps", move |router| async move {
@@ -218,7 +224,11 @@ impl Router {
         ctx: &RequestContext,
     ) -> Listed {
         step::check(map, &step, &keyspace, ctx.origin).ok()?;
-        let is_here = group.descriptor()?.owns(step.write.keyspace, step.write.position);
+        let (descriptor, entity) = (group.descriptor()?, step.write.entity());
+        // Only a step that ends a lock may lack its keyspace. The sender knows its ring.
+        let ring = RingId(descriptor.ring);
+        let is_here = rings::may_serve(ring, rings::of_entity(map, entity, ring).id())
+            && descriptor.owns(entity.keyspace, entity.position);
         if !is_here || (has_others && self.would_wait(group, &step)) {
             return None;
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::RingId;
 use coracle_proto::token::DeleteToken;
 use coracle_proto::{ring, v1};
 
@@ -25,11 +26,12 @@ const BACKOFF: Duration = Duration::from_millis(50);
 /// Fixes and returns the fence version for the arcs in `token`.
 pub(super) async fn fix(
     router: &Arc<Router>,
+    ring: RingId,
     token: &DeleteToken,
     ctx: &RequestContext,
 ) -> Result<u64, Fault> {
     for attempt in 1.. {
-        match try_fix(router, token, ctx).await {
+        match try_fix(router, ring, token, ctx).await {
             Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
                 if ctx.remaining() <= BACKOFF * attempt {
                     return Err(fault);
@@ -45,14 +47,16 @@ pub(super) async fn fix(
 
 async fn try_fix(
     router: &Arc<Router>,
+    ring: RingId,
     token: &DeleteToken,
     ctx: &RequestContext,
 ) -> Result<u64, Fault> {
     let versions = match token.open_arcs.first() {
         None => {
-            fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx).await?
+            fix_version::fix_on_ring(router, ring, |_, _| v1::FixVersionRequest::default(), ctx)
+                .await?
         }
-        Some(open_arc) => vec![fix_on_arc(router, open_arc.arc, ctx).await?],
+        Some(open_arc) => vec![fix_on_arc(router, ring, open_arc.arc, ctx).await?],
     };
     let version = versions.iter().map(|(_, fixed)| fixed.version).max();
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;
@@ -69,11 +73,12 @@ async fn try_fix(
 /// Fixes a version on the shard that owns the whole of `arc`.
 async fn fix_on_arc(
     router: &Arc<Router>,
+    ring: RingId,
     arc: ring::Arc,
     ctx: &RequestContext,
 ) -> Result<ShardVersion, Fault> {
     let map = router.current_map()?;
-    let shard = map.locate(arc.start()).id;
+    let shard = map.ring(ring).locate(arc.start()).id;
     let route = Some(v1::Route { shard: shard.0, shard_epoch: 0 });
     let request = v1::FixVersionRequest { route, ..Default::default() };
     let fixed = fix_version::fix(router, vec![request], ctx).await?.pop();

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::{Shard, ShardId, ShardMap};
+use coracle_proto::shard_map::{Ring, Shard, ShardId};
 use coracle_proto::v1;
 use coracle_storage_env::Mutant;
 
@@ -234,12 +234,12 @@ impl Cursors {
         first.is_some_and(|(_, place)| place.is_behind() && place.cursor == *cursor)
     }
 
-    /// Returns the arcs to read, cut at the shards of `map`, with the oldest cursor first.
-    pub(super) fn unread(&self, map: &ShardMap) -> Vec<Unread> {
+    /// Returns the arcs to read, cut at the shards of `ring`, with the oldest cursor first.
+    pub(super) fn unread(&self, ring: Ring<'_>) -> Vec<Unread> {
         let mut unread = Vec::new();
         for (mut rest, place) in self.0.iter().filter(|(_, place)| place.is_behind()) {
             loop {
-                let shard = map.locate(Position(rest.first));
+                let shard = ring.locate(Position(rest.first));
                 let span = Span { last: Span::of(shard).last.min(rest.last), ..rest };
                 let (cursor, target) = (place.cursor.clone(), place.target);
                 unread.push(Unread { span, shard: shard.id, cursor, target });

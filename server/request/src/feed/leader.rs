@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{
-    KeyspaceId, META_SHARD, NodeId, SYSTEM_KEYSPACE, ShardId, ShardMap,
+    KeyspaceId, META_SHARD, NodeId, RingId, SYSTEM_KEYSPACE, ShardId, ShardMap,
 };
 use coracle_proto::{formats, peer, ring, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
@@ -27,17 +27,17 @@ use tokio_util::sync::CancellationToken;
 use super::fixer::Fixer;
 use super::holds::WatchHolds;
 use crate::error::{self, LeaderHint, ServeError};
-use crate::response;
 use crate::router::Router;
 use crate::target::leader_in;
+use crate::{response, rings};
 
 /// The leader's side of the feed.
 pub(super) struct Leader {
     pub(super) router: Arc<Router>,
     pub(super) fixer: Fixer,
     pub(super) holds: WatchHolds,
-    /// For each node, what makes the last poll of its notifier answer.
-    pub(super) last_polls: Mutex<BTreeMap<NodeId, CancellationToken>>,
+    /// For each node and ring, what makes the last poll of its notifier answer.
+    pub(super) last_polls: Mutex<BTreeMap<(NodeId, RingId), CancellationToken>>,
     /// The setting `test.change_log`.
     pub(super) starts_logs: bool,
 }
@@ -90,6 +90,7 @@ impl Leader {
         let map = self.router.current_map()?;
         // The sender retries until this node's map has the keyspace, or its own has lost it.
         let readable_from = map.keyspace_by_id(id).ok_or(GroupError::TooStale)?.readable_from;
+        check_ring(&map, group, &[id.0])?;
         if cursor.after < readable_from {
             let logged_from = group.change_log_from().unwrap_or(0);
             let oldest = readable_from.max(logged_from).max(group.threshold(id.0));
@@ -198,6 +199,16 @@ impl Leader {
 /// Returns whether a replica leads and has a quorum. Without one it would hear of no later change.
 pub(super) fn is_serving(group: &Group) -> bool {
     group.leads() && !group.leads_without_quorum()
+}
+
+/// Refuses the keyspaces of another ring, of which a replica would report no change.
+pub(super) fn check_ring(map: &ShardMap, group: &Group, ids: &[u32]) -> Result<(), ServeError> {
+    let Some(ring) = rings::of_group(group) else { return Ok(()) };
+    let mut keyspaces = ids.iter().filter_map(|id| map.keyspace_by_id(KeyspaceId(*id)));
+    match keyspaces.all(|keyspace| rings::may_serve(ring, keyspace.ring)) {
+        true => Ok(()),
+        false => Err(ServeError::StaleRoute(group.descriptor())),
+    }
 }
 
 /// Returns a request's cursor, if it is valid.

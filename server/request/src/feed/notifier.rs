@@ -1,5 +1,6 @@
-//! Follows the changes of a node's watched keys, by one long poll to each node that leads a shard
-//! with such keys. It is the only task and timer of all idle watches.
+//! Follows the changes of a node's watched keys in one ring, by one long poll to each node that
+//! leads a shard with such keys. It is the only task and timer of the ring's idle watches. Each
+//! ring has its own, so one that is cut off or locked holds back no other.
 //!
 //! A poll names the watched ranges, so a new range replaces it. The leader then answers the old
 //! poll, and that answer counts: new watches must not starve the others on a slow link.
@@ -11,7 +12,7 @@ use std::time::Duration;
 use coracle_proto::peer::{ChangesRequest, PollRequest, PollResponse, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::{NodeId, Shard, ShardId, ShardMap};
+use coracle_proto::shard_map::{NodeId, RingId, Shard, ShardId, ShardMap};
 use coracle_raft::clock::HybridTime;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -51,30 +52,26 @@ const LAG_LOGGED: Duration = Duration::from_secs(20);
 /// Time for a refresh of the map.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the notifier until the node shuts down. `wake` is notified for a new watch or check.
-pub(super) async fn run(
-    peers: Arc<FeedPeers>,
-    registry: Arc<Mutex<Registry>>,
-    reads: Arc<Reads>,
-    wake: Arc<Notify>,
-) {
-    let follow = async {
-        loop {
-            wake.notified().await;
-            Notifier::new(peers.clone(), registry.clone(), reads.clone()).follow(&wake).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = peers.router().admission().shutdown().cancelled() => {}
-        () = follow => {}
-    }
-    registry.lock().wake_all();
+/// A node's watches of one ring, with their reads.
+#[derive(Clone)]
+pub(super) struct WatchedRing {
+    pub(super) id: RingId,
+    pub(super) registry: Arc<Mutex<Registry>>,
+    pub(super) reads: Arc<Reads>,
+    /// Notified for a new watch or check.
+    pub(super) wake: Arc<Notify>,
 }
 
-/// The notifier's state from a node's first watch to its last.
+/// Runs a ring's notifier until it has no watch left.
+pub(super) async fn run(peers: Arc<FeedPeers>, ring: WatchedRing) {
+    let WatchedRing { id, registry, reads, wake } = ring;
+    Notifier::new(peers, id, registry, reads).follow(&wake).await;
+}
+
+/// The notifier's state from a ring's first watch to its last.
 struct Notifier {
     peers: Arc<FeedPeers>,
+    ring: RingId,
     registry: Arc<Mutex<Registry>>,
     reads: Arc<Reads>,
     events: FuturesUnordered<BoxFuture<'static, Event>>,
@@ -141,11 +138,17 @@ struct Leader {
 }
 
 impl Notifier {
-    fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, reads: Arc<Reads>) -> Notifier {
+    fn new(
+        peers: Arc<FeedPeers>,
+        ring: RingId,
+        registry: Arc<Mutex<Registry>>,
+        reads: Arc<Reads>,
+    ) -> Notifier {
         // Ten leases.
         let reach = Reach::new(peers.router().timing().stretch(Duration::ZERO, 60));
         Notifier {
             peers,
+            ring,
             registry,
             reads,
             events: FuturesUnordered::new(),
@@ -221,7 +224,7 @@ impl Notifier {
             && self.logged_at.is_none_or(|at| now >= at + LAG_LOGGED)
         {
             self.logged_at = Some(now);
-            let shard = map.locate(Position(span.first)).id;
+            let shard = map.ring(self.ring).locate(Position(span.first)).id;
             tracing::warn!(%shard, ?lag, "a shard holds back the resolved versions of watches");
         }
     }
@@ -235,7 +238,7 @@ impl Notifier {
         }
         let mut registry = self.registry.lock();
         registry.review_cut_off(|shard| self.reach.is_lost(shard), now);
-        if let Some(shard) = self.reach.cut_off_from(map.shards().len(), now)
+        if let Some(shard) = self.reach.cut_off_from(map.ring(self.ring).shards().len(), now)
             && registry.cut_off(shard, now)
         {
             tracing::warn!(%shard, "this node reaches no leader of a shard: ending its watches");
@@ -264,7 +267,7 @@ impl Notifier {
         let needs_all = registry.is_cut_off()
             || self.reach.lost().filter_map(|id| map.shard(id)).any(is_watched)
             || !self.unfiltered.is_empty();
-        map.shards().iter().filter(|shard| needs_all || is_watched(shard)).collect()
+        map.ring(self.ring).shards().iter().filter(|shard| needs_all || is_watched(shard)).collect()
     }
 
     /// Returns the poll that each node should have, without its ranges. After a merge a shard has
@@ -406,7 +409,7 @@ impl Notifier {
             }
         }
         let map = self.peers.router().current_map().expect("a node with watches has a map");
-        let (watches, reads) = self.registry.lock().serve_marked(&map);
+        let (watches, reads) = self.registry.lock().serve_marked(map.ring(self.ring));
         self.reads.start(reads);
         if request.confirm {
             self.end_round_poll();

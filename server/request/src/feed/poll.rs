@@ -5,7 +5,7 @@
 //! delay a drain.
 //!
 //! Keys outside the poll's ranges are no reason to answer. Such a poll can last long, so the
-//! sender's next one ends it.
+//! sender's next one for the same ring ends it.
 //!
 //! Answers end below the shard's oldest write lock. A poll that confirms must cover acknowledged
 //! batches too, so it waits briefly for their locks.
@@ -22,7 +22,7 @@ use coracle_proto::peer::{
     ChangedKey, ChangesRequest, KeyRanges, PollRequest, PollResponse, PolledShard, ShardCursor,
 };
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
+use coracle_proto::shard_map::{KeyspaceId, NodeId, RingId, ShardId};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
 use coracle_raft::error::GroupError;
@@ -37,9 +37,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::attached::{self, AttachedPage};
-use super::leader::{Leader, encode_error, is_serving, position, serve_error};
+use super::leader::{Leader, check_ring, encode_error, is_serving, position, serve_error};
 use super::ranges;
 use crate::error::ServeError;
+use crate::rings;
 
 /// Bytes of keys in one response, a quarter of the forward lane. The shards get equal shares, and
 /// one that exceeds its share is skipped.
@@ -69,7 +70,8 @@ pub(super) async fn serve(
     let replaced = CancellationToken::new();
     if request.ranges.is_some()
         && request.wait_ms > 0
-        && let Some(previous) = leader.last_polls.lock().insert(from, replaced.clone())
+        && let Some(ring) = ring_of(leader, request)
+        && let Some(previous) = leader.last_polls.lock().insert((from, ring), replaced.clone())
     {
         previous.cancel();
     }
@@ -80,6 +82,12 @@ pub(super) async fn serve(
         }
         answer = follow(leader, request, selections.into(), &replaced) => Ok(answer),
     }
+}
+
+/// Returns the ring whose notifier has sent a poll, if this node has any of its shards.
+fn ring_of(leader: &Leader, request: &PollRequest) -> Option<RingId> {
+    let host = &leader.router.parts.host;
+    request.cursors.iter().find_map(|cursor| rings::of_group(&*host.group(ShardId(cursor.shard))?))
 }
 
 async fn follow(
@@ -260,6 +268,7 @@ impl<'a> PolledArc<'a> {
     ) -> Result<(Found, u64), ServeError> {
         let map = self.leader.router.current_map()?;
         let (ShardCursor { start, end, after, .. }, request) = (self.cursor, self.request);
+        check_ring(&map, group, &request.keyspaces)?;
         // Without a keyspace's entity rule its keys have no positions. The map is about to follow.
         let skips = after == 0
             || request.keyspaces.iter().any(|id| map.keyspace_by_id(KeyspaceId(*id)).is_none());

@@ -1,7 +1,8 @@
 //! Counts the tasks of the queues in the shards that this node leads, for metrics and diagnosis.
 //!
-//! A round reads only keys, and only of shards in which the keyspace `queues` has changed. In a
-//! backlog that drains, it starts at the first task of the last count, behind the deleted ones.
+//! A round reads only keys, and only of shards in which their ring's queues have changed. In a
+//! backlog that drains, it starts at the first task of the last count, behind the deleted ones. It
+//! reads only local replicas, so one round serves all rings.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -10,10 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::entity::successor;
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Epoch, KeyspaceId, Shard, ShardId};
+use coracle_proto::shard_map::{Epoch, Keyspace, KeyspaceId, Shard, ShardId};
 use coracle_proto::v1;
 use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::peers::FeedPeers;
 use super::walk::{self, RULE};
 use crate::context::RequestContext;
+use crate::rings;
 
 /// Shortest wait between rounds.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -45,6 +46,8 @@ const BACKLOG_MIN: u64 = 1_000;
 pub struct QueueStats {
     /// The queue.
     pub name: String,
+    /// The name of its ring; empty for `default`.
+    pub ring: String,
     /// Tasks that are due, delayed or taken.
     pub tasks: u64,
     /// Tasks that have used up their attempts.
@@ -107,17 +110,19 @@ impl Queues {
     /// Returns the queues in the shards that this node leads.
     pub fn stats(&self) -> Vec<QueueStats> {
         let led = self.peers.leader.led_groups();
-        let is_open = self.peers.router().current_map().is_ok_and(|map| {
-            map.check_primary().is_ok() && map.keyspace(QUEUES).is_some_and(|it| it.fence == 0)
-        });
+        let Ok(map) = self.peers.router().current_map() else { return Vec::new() };
         let mut stats = Vec::new();
         let shards = self.shards.lock();
         for counted in led.iter().filter_map(|group| shards.get(&group.shard())) {
+            let Some(keyspace) = map.keyspace_by_id(counted.of.0) else { continue };
+            let is_open = map.check_primary().is_ok() && keyspace.fence == 0;
+            let ring = rings::label(map.ring(keyspace.ring));
             for (name, &Tally { tasks, dead, first_due_ms }) in &counted.queues {
                 let due_ms = first_due_ms.filter(|_| is_open);
                 let age_ms = due_ms.map_or(0, |due_ms| counted.at_ms.saturating_sub(due_ms));
                 let oldest_age = Duration::from_millis(age_ms);
-                stats.push(QueueStats { name: name.clone(), tasks, dead, oldest_age });
+                let (name, ring) = (name.clone(), ring.to_owned());
+                stats.push(QueueStats { name, ring, tasks, dead, oldest_age });
             }
         }
         stats
@@ -126,17 +131,25 @@ impl Queues {
     /// Counts the queues of each shard that this node leads, unless they are unchanged.
     pub async fn round(&self) {
         let Ok(map) = self.peers.router().current_map() else { return };
-        let Some(keyspace) = walk::keyspace_id(&map, QUEUES) else {
+        if map.rings().all(|ring| walk::queues(ring).is_none()) {
             self.shards.lock().clear();
             return;
+        }
+        let with_queues = |id: ShardId| {
+            let shard = map.shard(id)?;
+            Some((id, (shard, walk::queues(map.ring(shard.ring))?)))
         };
-        let led: Vec<ShardId> =
-            self.peers.leader.led_groups().iter().map(|group| group.shard()).collect();
-        self.shards.lock().retain(|shard, _| led.contains(shard));
+        let led: BTreeMap<_, _> = self
+            .peers
+            .leader
+            .led_groups()
+            .iter()
+            .filter_map(|it| with_queues(it.shard()))
+            .collect();
+        self.shards.lock().retain(|shard, _| led.contains_key(shard));
         let mut result = Ok(());
-        for id in led {
-            if let Some(shard) = map.shard(id)
-                && let Err(fault) = self.update(shard, keyspace).await
+        for (id, (shard, keyspace)) in led {
+            if let Err(fault) = self.update(shard, keyspace).await
                 // A standby or a restore keeps the keyspace closed for long, and nothing is wrong.
                 && fault.reason != Reason::KeyspaceClosed
             {
@@ -147,22 +160,22 @@ impl Queues {
     }
 
     /// Counts the queues of one shard, unless they are unchanged.
-    async fn update(&self, shard: &Shard, keyspace: KeyspaceId) -> Result<(), Fault> {
-        let (of, now_ms) = ((keyspace, shard.epoch), self.peers.router().now_ms());
+    async fn update(&self, shard: &Shard, keyspace: &Keyspace) -> Result<(), Fault> {
+        let (of, now_ms) = ((keyspace.id, shard.epoch), self.peers.router().now_ms());
         let last = self.shards.lock().get(&shard.id).filter(|it| it.of == of).cloned();
         let (version, at_ms, skips, last) = match last {
             Some(last) => (last.version, last.at_ms, last.skips, last.queues),
             None => (None, now_ms, Vec::new(), BTreeMap::new()),
         };
         if let Some(version) = version {
-            let request = walk::changes_of(shard, keyspace, version);
+            let request = walk::changes_of(shard, keyspace.id, version);
             if walk::is_unchanged(&self.peers, request, Instant::now() + SHARD_TIMEOUT).await {
                 self.shards.lock().entry(shard.id).and_modify(|it| it.at_ms = now_ms);
                 return Ok(());
             }
         }
         let mut counter = Counter::default();
-        let result = self.count(shard, &skips, &mut counter).await;
+        let result = self.count(shard, &keyspace.name, &skips, &mut counter).await;
         let mut queues = counter.queues;
         let (version, at_ms, skips) = match &result {
             Ok(version) => (Some(*version), now_ms, skips_of(&queues, &last, now_ms)),
@@ -192,6 +205,7 @@ impl Queues {
     async fn count(
         &self,
         shard: &Shard,
+        keyspace: &str,
         skips: &[Range<Bytes>],
         counter: &mut Counter,
     ) -> Result<u64, Fault> {
@@ -204,7 +218,7 @@ impl Queues {
             }
             let end = skips.peek().map(|skip| skip.start.clone());
             let request = v1::ScanRequest {
-                keyspace: QUEUES.to_owned(),
+                keyspace: keyspace.to_owned(),
                 start,
                 end: end.clone().unwrap_or_default(),
                 keys_only: true,

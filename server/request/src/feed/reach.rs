@@ -5,8 +5,8 @@
 //! node counts as cut off only in two cases:
 //!
 //! - Another node reaches a leader that this one does not. A *probe* asks the shard's voters.
-//! - It reaches no leader at all. If the same holds for all nodes, no shard moves on, and `holds`
-//!   keeps the history from which the watches resume.
+//! - It reaches no leader of the ring. If the same holds for all nodes, no shard moves on, and
+//!   `holds` keeps the history from which the watches resume.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +85,7 @@ impl Reach {
         }
     }
 
-    /// Returns a shard that this node is cut off from. `shards` is the number of all data shards.
+    /// Returns a shard that this node is cut off from. `shards` is the number of the ring's shards.
     pub(super) fn cut_off_from(&self, shards: usize, now: Instant) -> Option<ShardId> {
         let after = CUT_OFF_AFTER + self.allowance;
         let is_long = |lost: &&Lost| now >= lost.since + after;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::{ShardId, ShardMap};
+use coracle_proto::shard_map::{RingId, ShardId, ShardMap};
 use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -31,9 +31,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed attempt: about the time in which a split reaches the map.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The queues of a node's reads.
+/// The queues of a node's reads in one ring.
 pub(super) struct Reads {
     peers: Arc<FeedPeers>,
+    ring: RingId,
     registry: Arc<Mutex<Registry>>,
     exec: Arc<dyn Exec>,
     recent: ReadPlaces,
@@ -43,12 +44,13 @@ pub(super) struct Reads {
 impl Reads {
     pub(super) fn new(
         peers: Arc<FeedPeers>,
+        ring: RingId,
         registry: Arc<Mutex<Registry>>,
         exec: Arc<dyn Exec>,
     ) -> Arc<Reads> {
         let (recent, catching_up) =
             (ReadPlaces::new(RECENT_READS_MAX), ReadPlaces::new(CATCH_UP_READS_MAX));
-        Arc::new(Reads { peers, registry, exec, recent, catching_up })
+        Arc::new(Reads { peers, ring, registry, exec, recent, catching_up })
     }
 
     /// Runs each read in a task of its own.
@@ -72,7 +74,7 @@ impl Reads {
     async fn attempt(&self, read: &Read) -> bool {
         let router = self.peers.router();
         let map = router.current_map().expect("a node with watches has a map");
-        let shard = map.locate(Position(read.query.span.first)).id;
+        let shard = map.ring(self.ring).locate(Position(read.query.span.first)).id;
         let queue = if read.is_catching_up { &self.catching_up } else { &self.recent };
         let shard_places = queue.of_shard(shard, &map);
         // Held through the pause, which thus limits the attempts of all reads on a failing shard.
@@ -139,7 +141,7 @@ impl ReadPlaces {
 
     fn of_shard(&self, shard: ShardId, map: &ShardMap) -> Arc<Semaphore> {
         let mut shards = self.shards.lock();
-        if shards.len() > map.shards().len() {
+        if shards.len() > map.data_shards().len() {
             shards.retain(|id, _| map.shard(*id).is_some());
         }
         shards.entry(shard).or_insert_with(|| Arc::new(Semaphore::new(SHARD_READS_MAX))).clone()

@@ -1,5 +1,5 @@
-//! Holds the watches of a node and decides what each must read and may send. It does no I/O:
-//! `notifier` reports polls to it, `reads` reports pages, and `watch` takes responses.
+//! Holds a node's watches of one ring, and decides what each must read and may send. It does no
+//! I/O: `notifier` reports polls to it, `reads` reports pages, and `watch` takes responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::feed::WATCHES_MAX;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, Ring, ShardId, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_storage_env::Mutant;
@@ -98,7 +98,7 @@ pub(super) struct Taken {
     pub(super) reads: Vec<Read>,
 }
 
-/// The watches of a node.
+/// A node's watches of one ring.
 ///
 /// Invariant: while there is a watch, no version of `frontier` falls, and none rises before every
 /// watch whose range may have changed is marked.
@@ -165,13 +165,7 @@ impl Registry {
         if let Some((shard, _)) = self.cut_off {
             return Err(cut_off_from(shard));
         }
-        if self.count() < WATCHES_MAX {
-            return Ok(());
-        }
-        // The Go client of release 0.5.0 knows this refusal by the words "watches already".
-        let message = format!("this node serves {WATCHES_MAX} watches already: try another node");
-        let fault = Fault::new(Reason::Overloaded, message).with(metadata::LIMIT, "WATCHES_MAX");
-        Err(fault.with_retry_after(FULL_RETRY))
+        check_count(self.count())
     }
 
     /// Adds a watch that starts after `start`. Also returns its first response.
@@ -372,14 +366,14 @@ impl Registry {
 
     /// Requests the pages of the marked watches whose readers wait, so that each wakes only once it
     /// has a page. Returns the number of marked watches, and the new reads.
-    pub(super) fn serve_marked(&mut self, map: &ShardMap) -> (usize, Vec<Read>) {
+    pub(super) fn serve_marked(&mut self, ring: Ring<'_>) -> (usize, Vec<Read>) {
         let (mut marked, mut reads) = (std::mem::take(&mut self.marked), Vec::new());
         marked.sort_unstable();
         marked.dedup();
         for id in &marked {
             let Some(outlet) = self.outlets.get(id) else { continue };
             if outlet.is_awaited() {
-                reads.extend(self.request_pages(*id, map));
+                reads.extend(self.request_pages(*id, ring));
             } else {
                 outlet.signal.wake.notify_one();
             }
@@ -482,12 +476,12 @@ impl Registry {
     }
 
     /// Takes a watch's next response, if it has one, and requests the pages that it needs next.
-    pub(super) fn take(&mut self, id: WatchId, map: &ShardMap, now: Instant) -> Taken {
+    pub(super) fn take(&mut self, id: WatchId, ring: Ring<'_>, now: Instant) -> Taken {
         let Some(outlet) = self.outlets.get_mut(&id) else { return Taken::default() };
         let selection = outlet.selection;
         let is_alone = self.selections[&selection].1.len() == 1;
         let mut slices = Slices::default();
-        for unread in outlet.cursors.unread(map) {
+        for unread in outlet.cursors.unread(ring) {
             outlet.owed = outlet.owed.max(unread.target);
             let mut query = Query { selection, span: unread.span, cursor: unread.cursor };
             while query.cursor.version < unread.target {
@@ -506,15 +500,15 @@ impl Registry {
             self.owed = self.owed.max(outlet.owed);
         }
         let response = response.map(|response| (response, slices));
-        Taken { response, reads: self.request_pages(id, map) }
+        Taken { response, reads: self.request_pages(id, ring) }
     }
 
     /// Joins the reads under way that a watch needs, and returns those that are new.
-    fn request_pages(&mut self, id: WatchId, map: &ShardMap) -> Vec<Read> {
+    fn request_pages(&mut self, id: WatchId, ring: Ring<'_>) -> Vec<Read> {
         let outlet = &self.outlets[&id];
         let (mut recent_left, mut catch_up_left) = (RECENT_PAGES_MAX, CATCH_UP_PAGES_MAX);
         let mut reads = Vec::new();
-        for unread in outlet.cursors.unread(map) {
+        for unread in outlet.cursors.unread(ring) {
             let target = unread.target;
             let is_catching_up = HybridTime(target - unread.cursor.version).ms() > CATCH_UP_MS;
             if !self.slow_shards.contains(&unread.shard) {
@@ -572,6 +566,17 @@ impl Registry {
         let outlet = self.outlets.get(&id);
         outlet.is_some_and(|outlet| outlet.cursors.waits_at(query.span, &query.cursor))
     }
+}
+
+/// Fails if a node with this many watches may serve no more.
+pub(super) fn check_count(watches: usize) -> Result<(), Fault> {
+    if watches < WATCHES_MAX {
+        return Ok(());
+    }
+    // The Go client of release 0.5.0 knows this refusal by the words "watches already".
+    let message = format!("this node serves {WATCHES_MAX} watches already: try another node");
+    let fault = Fault::new(Reason::Overloaded, message).with(metadata::LIMIT, "WATCHES_MAX");
+    Err(fault.with_retry_after(FULL_RETRY))
 }
 
 fn cut_off_from(shard: ShardId) -> Fault {

@@ -5,6 +5,9 @@
 //! threshold. A hold names the version at which the cursors were read, so one from before a `seek`
 //! cannot replace one from after it.
 //!
+//! Each ring has its own subscriptions and rounds, so an outage of one holds no history in another.
+//! A node takes part only in the rings in which it leads a shard.
+//!
 //! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
 //! shards hold them all.
 //!
@@ -15,22 +18,23 @@
 
 mod backups;
 mod room;
+mod rounds;
 mod sharing;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
-    KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
+    KEEP_MS_MAX, Progress, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
 use coracle_proto::formats;
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, Shard, ShardId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, Shard, ShardId, ShardMap};
 use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
@@ -47,14 +51,16 @@ use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspac
 use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
 use crate::holders::Holder;
+use crate::rings;
 use crate::scan::renewal;
 use crate::scan_holds::{is_for_scans, is_only_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
 use room::Shortage;
 pub use room::{IsOverQuota, SpareBytes};
-use sharing::SharedRead;
-use stalls::{OBSERVED_LAG, Stalls};
+pub use rounds::SubscriptionLag;
+use rounds::{Report, Rounds};
+use stalls::OBSERVED_LAG;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -66,34 +72,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Failed rounds in a row from which all keyspaces are held and the failure is reported. An
 /// election can fail one, and two end well within the shortest history that a subscription accepts.
 const FAILED_ROUNDS_MIN: u32 = 2;
-
-/// How far a subscription is behind.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubscriptionLag {
-    /// The subscription.
-    pub name: String,
-    /// The keyspace whose changes it delivers.
-    pub keyspace: String,
-    /// Age of its lowest cursor.
-    pub lag: Duration,
-    /// How long its unacknowledged changes are kept.
-    pub keep: Duration,
-    /// Whether history has passed its lowest cursor.
-    pub has_gap: bool,
-    /// Age of its oldest waiting change if it has not advanced for minutes; otherwise zero.
-    pub stalled_for: Duration,
-}
-
-/// What the rounds have found. Each entry has the shard of its subscription's keys.
-#[derive(Default)]
-struct Report {
-    lags: Vec<(ShardId, SubscriptionLag)>,
-    /// Why a subscription holds nothing.
-    unheld: Vec<(ShardId, String)>,
-    /// The rounds that have failed since, and the last one's error.
-    failed_rounds: u32,
-    error: String,
-}
 
 /// The reason for a round.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,40 +89,16 @@ pub struct Retention {
     peers: Arc<FeedPeers>,
     spare_bytes: SpareBytes,
     is_over_quota: OnceLock<IsOverQuota>,
-    report: Mutex<Report>,
-    stalls: tokio::sync::Mutex<Stalls>,
-    /// The last result of `stalls`, by subscription.
-    stalled_for: Mutex<BTreeMap<String, Duration>>,
-    /// Whether the last round's map lacked the keyspace `subscriptions`.
-    was_absent: AtomicBool,
-    /// That keyspace and the version of its last scan, if the scan found no subscription.
-    empty_at: Mutex<Option<(KeyspaceId, u64)>>,
-    shared: SharedRead,
     ask_backup_cursor: OnceLock<AskBackupCursor>,
-    /// Held during a round, so that one from before a backup's creation cannot undo a later one.
-    running: tokio::sync::Mutex<()>,
+    rounds: Mutex<BTreeMap<RingId, Arc<Rounds>>>,
 }
 
 impl Retention {
     /// Creates it. Holds change only in [`Retention::round`], [`Retention::hold_for_watches`] and
     /// [`Retention::make_room`].
     pub fn new(peers: Arc<FeedPeers>, spare_bytes: SpareBytes) -> Arc<Retention> {
-        let (report, empty_at) = (Mutex::default(), Mutex::default());
-        let was_absent = AtomicBool::new(false);
-        let (ask_backup_cursor, running) = (OnceLock::new(), tokio::sync::Mutex::new(()));
-        Arc::new(Retention {
-            peers,
-            spare_bytes,
-            is_over_quota: OnceLock::new(),
-            report,
-            stalls: tokio::sync::Mutex::default(),
-            stalled_for: Mutex::default(),
-            was_absent,
-            empty_at,
-            shared: SharedRead::default(),
-            ask_backup_cursor,
-            running,
-        })
+        let (is_over_quota, ask_backup_cursor, rounds) = Default::default();
+        Arc::new(Retention { peers, spare_bytes, is_over_quota, ask_backup_cursor, rounds })
     }
 
     /// Makes later rounds hold changes for continuous backups. Later calls have no effect.
@@ -157,10 +111,30 @@ impl Retention {
         self.is_over_quota.get_or_init(|| is_over);
     }
 
+    fn rounds_of(&self, ring: RingId) -> Arc<Rounds> {
+        self.rounds.lock().entry(ring).or_insert_with(|| Arc::new(Rounds::new(ring))).clone()
+    }
+
+    /// Returns the rounds of all rings, and forgets those of removed ones.
+    fn all_rounds(&self) -> Vec<Arc<Rounds>> {
+        let ids = {
+            // Read under the lock, or the rounds of a new ring could be forgotten while they run.
+            let mut rounds = self.rounds.lock();
+            let ids = rings::ids(self.peers.router().map());
+            rounds.retain(|id, _| ids.contains(id));
+            ids
+        };
+        ids.into_iter().map(|id| self.rounds_of(id)).collect()
+    }
+
     /// Returns the subscriptions whose keys lie in a shard that this node leads.
     pub fn subscriptions(&self) -> Vec<SubscriptionLag> {
-        let lags = self.report.lock().lags.clone();
-        let stalled = self.stalled_for.lock().clone();
+        self.all_rounds().iter().flat_map(|rounds| self.subscriptions_in(rounds)).collect()
+    }
+
+    fn subscriptions_in(&self, rounds: &Rounds) -> Vec<SubscriptionLag> {
+        let lags = rounds.report.lock().lags.clone();
+        let stalled = rounds.stalled_for.lock().clone();
         let led = lags.into_iter().filter(|(shard, _)| self.leads(*shard));
         led.map(|(_, lag)| {
             let stalled_for = stalled.get(&lag.name).copied().unwrap_or_default();
@@ -172,29 +146,45 @@ impl Retention {
     /// Checks whether those subscriptions advance, and moves those without members over the changes
     /// that they would skip. A standby's follow the primary's.
     pub async fn find_stalls(&self) {
-        let is_primary = self.peers.router().current_map().is_ok_and(|map| {
-            map.check_primary().is_ok()
-                && map.keyspace(SUBSCRIPTIONS).is_some_and(|it| it.fence == 0)
-        });
-        let lagging = |it: &SubscriptionLag| {
-            is_primary && it.lag >= OBSERVED_LAG.min(it.keep / 4) && !it.has_gap
+        for rounds in self.all_rounds() {
+            self.find_stalls_in(&rounds).await;
+        }
+    }
+
+    async fn find_stalls_in(&self, rounds: &Rounds) {
+        let map = self.peers.router().map().current().filter(|map| map.check_primary().is_ok());
+        let store = map.as_ref().and_then(|map| map.ring(rounds.ring).subscriptions());
+        let mut stalls = rounds.stalls.lock().await;
+        let Some(store) = store.filter(|it| it.fence == 0) else {
+            (*stalls, *rounds.stalled_for.lock()) = Default::default();
+            return;
         };
-        let names = self.subscriptions().into_iter().filter(lagging).map(|it| it.name).collect();
-        let stalled_for = self.stalls.lock().await.round(&self.peers, names).await;
-        *self.stalled_for.lock() = stalled_for;
+        let lagging = |it: &SubscriptionLag| it.lag >= OBSERVED_LAG.min(it.keep / 4) && !it.has_gap;
+        let names = self.subscriptions_in(rounds).into_iter().filter(lagging).map(|it| it.name);
+        let names = names.collect();
+        let stalled_for = stalls.round(&self.peers, store, names).await;
+        *rounds.stalled_for.lock() = stalled_for;
     }
 
     /// Returns whether the last round found this subscription with its keyspace, in any shard.
-    pub fn has_subscription(&self, name: &str) -> bool {
-        self.report.lock().lags.iter().any(|(_, lag)| lag.name == name)
+    /// `ring` is as in [`SubscriptionLag`].
+    pub fn has_subscription(&self, ring: &str, name: &str) -> bool {
+        let is_it = |(_, lag): &(ShardId, SubscriptionLag)| lag.name == name && lag.ring == ring;
+        self.all_rounds().iter().any(|rounds| rounds.report.lock().lags.iter().any(is_it))
     }
 
-    /// Describes the holds that are not kept: all of them while rounds keep failing, and those of
-    /// single subscriptions whose keys lie in a shard that this node leads.
+    /// Describes the holds that are not kept: all of a ring while its rounds keep failing, and
+    /// those of single subscriptions whose keys lie in a shard that this node leads.
     pub fn unheld(&self) -> Vec<String> {
-        let report = self.report.lock();
+        let Ok(map) = self.peers.router().current_map() else { return Vec::new() };
+        self.all_rounds().iter().flat_map(|rounds| self.unheld_in(&map, rounds)).collect()
+    }
+
+    fn unheld_in(&self, map: &ShardMap, rounds: &Rounds) -> Vec<String> {
+        let report = rounds.report.lock();
         if report.failed_rounds >= FAILED_ROUNDS_MIN {
-            return vec![format!("nodes cannot read the subscriptions: {}", report.error)];
+            let of_ring = of_ring(map, rounds.ring);
+            return vec![format!("nodes cannot read the subscriptions{of_ring}: {}", report.error)];
         }
         let unheld = report.unheld.clone();
         drop(report);
@@ -213,23 +203,7 @@ impl Retention {
             let retention = weak.upgrade();
             Box::pin(async move { retention?.read_for_all(request).await })
         }));
-        let rounds = async {
-            let (mut has_failed, mut last_role) = (false, None);
-            sleep(INTERVAL).await;
-            loop {
-                // After a promotion, a shared read could lack the last imported subscriptions.
-                let role = self.peers.router().map().current().map(|map| map.role());
-                let shares = std::mem::replace(&mut last_role, role) == role && !has_failed;
-                let occasion = if shares { Occasion::Common } else { Occasion::Own };
-                let result = self.round_on(occasion).await;
-                if let (Err(fault), false) = (&result, has_failed) {
-                    tracing::warn!(%fault, "cannot read the subscriptions: their holds stay");
-                }
-                has_failed = result.is_err();
-                self.find_stalls().await;
-                sleep(sharing::until_next_round(self.peers.router().now_ms(), INTERVAL)).await;
-            }
-        };
+        let rounds = rings::run_for_each(self.peers.router().map(), |ring| self.run_rounds(ring));
         let watches = async {
             loop {
                 // A new watch is protected at once, an old one needs no more than the interval.
@@ -252,6 +226,27 @@ impl Retention {
             biased;
             () = stop.cancelled() => {}
             _ = join4(rounds, watches, room, renewal::run(self.peers.router())) => {}
+        }
+    }
+
+    async fn run_rounds(&self, ring: RingId) {
+        let (router, rounds) = (self.peers.router(), self.rounds_of(ring));
+        let (mut has_failed, mut last_role) = (false, None);
+        sleep(INTERVAL).await;
+        loop {
+            // After a promotion, a shared read could lack the last imported subscriptions.
+            let role = router.map().current().map(|map| map.role());
+            let shares = std::mem::replace(&mut last_role, role) == role && !has_failed;
+            let occasion = if shares { Occasion::Common } else { Occasion::Own };
+            let result = self.round_on(&rounds, occasion).await;
+            if let (Err(fault), false) = (&result, has_failed) {
+                let of_ring = router.map().current().map(|map| of_ring(&map, ring));
+                let of_ring = of_ring.unwrap_or_default();
+                tracing::warn!(%fault, "cannot read the subscriptions{of_ring}: their holds stay");
+            }
+            has_failed = result.is_err();
+            self.find_stalls_in(&rounds).await;
+            sleep(sharing::until_next_round(router.now_ms(), INTERVAL)).await;
         }
     }
 
@@ -316,8 +311,11 @@ impl Retention {
 
     /// Raises one hold, and returns whether the shard has applied that.
     async fn raise(&self, group: &Group, keyspace: u32, version: u64) -> bool {
+        let Some(rounds) = rings::of_group(group).map(|ring| self.rounds_of(ring)) else {
+            return false;
+        };
         // A round that changes the holds meanwhile may have the same `read_at`.
-        let _running = self.running.lock().await;
+        let _running = rounds.running.lock().await;
         if !self.has_current_holds(group).await {
             return false;
         }
@@ -328,43 +326,51 @@ impl Retention {
         group.set_holds(read_at, holds).await.is_ok()
     }
 
-    /// Reads the cursors, and updates the holds of the shards that this node leads.
+    /// Reads the cursors, and updates the holds of the shards that this node leads. Returns the
+    /// first error of any ring.
     pub async fn round(&self) -> Result<(), Fault> {
-        self.round_on(Occasion::Own).await
+        let mut result = Ok(());
+        for rounds in self.all_rounds() {
+            let own = self.round_on(&rounds, Occasion::Own).await;
+            result = result.and(own);
+        }
+        result
     }
 
-    async fn round_on(&self, occasion: Occasion) -> Result<(), Fault> {
+    async fn round_on(&self, rounds: &Rounds, occasion: Occasion) -> Result<(), Fault> {
         // Before the cursors are read, so that the round sees every imported subscription.
-        let past_imports = self.peers.router().groups_past_imports();
-        let result = self.run_round(occasion).await;
+        let past_imports = self.peers.router().groups_past_imports(rounds.ring);
+        let result = self.run_round(rounds, occasion).await;
         // Imports keep the history until holds do: those of the cursors, or of all keyspaces.
-        let failed_rounds = self.report.lock().failed_rounds;
+        let failed_rounds = rounds.report.lock().failed_rounds;
         if failed_rounds == 0 || failed_rounds >= FAILED_ROUNDS_MIN {
             crate::import::end_imports(&past_imports).await;
         }
         result
     }
 
-    /// Runs a round because a continuous backup begins. The node must have the controller's map.
-    pub async fn round_for_backup(&self) -> Result<(), Fault> {
-        self.run_round(Occasion::Backup).await
+    /// Runs a ring's round because its continuous backup begins. The node must have the
+    /// controller's map.
+    pub async fn round_for_backup(&self, ring: RingId) -> Result<(), Fault> {
+        self.run_round(&self.rounds_of(ring), Occasion::Backup).await
     }
 
-    async fn run_round(&self, occasion: Occasion) -> Result<(), Fault> {
+    async fn run_round(&self, rounds: &Rounds, occasion: Occasion) -> Result<(), Fault> {
+        let (router, ring) = (self.peers.router(), rounds.ring);
         let is_for_backup = occasion == Occasion::Backup;
-        let _running = self.running.lock().await;
+        let _running = rounds.running.lock().await;
         // Before the cursors are read: a shard's previous leader may have seen newer ones.
-        let groups = self.peers.leader.led_groups();
+        let mut groups = self.peers.leader.led_groups();
+        groups.retain(|group| rings::of_group(group) == Some(ring));
         if groups.is_empty() || self.peers.check_enabled().is_err() {
-            *self.report.lock() = Report::default();
-            self.peers.router().holders.0.lock().clear();
+            *rounds.report.lock() = Report::default();
+            router.holders.0.lock().remove(&ring);
             return Ok(());
         }
-        let router = self.peers.router();
-        let records = walk::keyspace_id(&*router.current_map()?, SUBSCRIPTIONS);
-        let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
+        let records = walk::subscriptions(router.current_map()?.ring(ring)).cloned();
+        let was_absent = rounds.was_absent.swap(records.is_none(), Ordering::Relaxed);
         let read = match (records, was_absent || is_for_backup) {
-            (Some(records), _) => self.learn_cursors(records, &groups, occasion).await,
+            (Some(records), _) => self.learn_cursors(rounds, &records, &groups, occasion).await,
             // A node that was down may lead before it has the map with the keyspace.
             (None, false) => return Ok(()),
             (None, true) => {
@@ -375,13 +381,13 @@ impl Retention {
         let found = match read {
             Ok(found) => found,
             Err(fault) => {
-                self.on_failure(&map, &groups, &fault).await;
+                self.on_failure(rounds, &map, &groups, &fault).await;
                 return Err(fault);
             }
         };
-        let holds = holds_of(&map, &found.all, found.version);
-        let need = self.need_of_backups(&map, &groups, is_for_backup).await;
-        *router.holders.0.lock() = holders_of(&map, &found.all, &need);
+        let holds = holds_of(&map, ring, &found.all, found.version);
+        let need = self.need_of_backups(&map, ring, &groups, is_for_backup).await;
+        router.holders.0.lock().insert(ring, holders_of(&map, ring, &found.all, &need));
         let mut updates = Vec::new();
         for group in &groups {
             let update = self.update(group, holds.clone(), &need, found.version);
@@ -389,22 +395,28 @@ impl Retention {
         }
         // The next round checks again, whatever the outcome.
         join_all(updates).await;
-        let report = self.report_of(&map, &found).await;
-        *self.report.lock() = report;
+        let report = self.report_of(&map, ring, &found).await;
+        *rounds.report.lock() = report;
         Ok(())
     }
 
     /// Asks the controller what continuous backups need. Their polls leave holds like those of
     /// watches, so a node whose shards have no hold need not ask.
-    async fn need_of_backups(&self, map: &ShardMap, groups: &[Arc<Group>], begins: bool) -> Need {
+    async fn need_of_backups(
+        &self,
+        map: &ShardMap,
+        ring: RingId,
+        groups: &[Arc<Group>],
+        begins: bool,
+    ) -> Need {
         let may_exist = map.active_version() >= formats::FULLER_RECORDS
             && (begins || groups.iter().any(|group| !group.holds().is_empty()));
         let Some(ask) = self.ask_backup_cursor.get().filter(|_| may_exist) else {
             return Need::Nothing;
         };
-        match ask().await {
+        match ask(ring).await {
             Ok(Some(cursor)) => {
-                let ids = map.keyspaces().map(|keyspace| keyspace.id.0);
+                let ids = map.ring(ring).keyspaces().map(|keyspace| keyspace.id.0);
                 let keyspaces = ids.filter(|id| watchable_history_ms(map, *id).is_some()).collect();
                 Need::Changes { keyspaces, cursor }
             }
@@ -417,7 +429,8 @@ impl Retention {
     /// older ones.
     async fn learn_cursors(
         &self,
-        records: KeyspaceId,
+        rounds: &Rounds,
+        records: &Keyspace,
         groups: &[Arc<Group>],
         occasion: Occasion,
     ) -> Result<Subscriptions, Fault> {
@@ -427,7 +440,7 @@ impl Retention {
         {
             return Ok(found);
         }
-        self.read_cursors(records, read_at).await
+        self.read_cursors(rounds, records, read_at).await
     }
 
     /// Serves the round of any node.
@@ -435,41 +448,46 @@ impl Retention {
         &self,
         request: peer::SubscriptionsRequest,
     ) -> Option<peer::Subscriptions> {
-        let records = walk::keyspace_id(&*self.peers.router().map().current()?, SUBSCRIPTIONS);
-        let records = records.filter(|id| id.0 == request.keyspace)?;
-        let read = async { self.read_cursors(records, request.version_min).await.ok() };
-        self.shared.serve(request, read).await
+        let map = self.peers.router().map().current()?;
+        let ring = map.keyspace_by_id(KeyspaceId(request.keyspace))?.ring;
+        let records =
+            walk::subscriptions(map.ring(ring)).filter(|it| it.id.0 == request.keyspace)?;
+        let rounds = &self.rounds_of(ring);
+        let read = async { self.read_cursors(rounds, records, request.version_min).await.ok() };
+        rounds.shared.serve(request, read).await
     }
 
     /// Reads all subscriptions. A scan costs each quiet shard a log entry, so one that found
     /// nothing is repeated only after a change, or if its version is below `read_at`.
     async fn read_cursors(
         &self,
-        records: KeyspaceId,
+        rounds: &Rounds,
+        records: &Keyspace,
         read_at: u64,
     ) -> Result<Subscriptions, Fault> {
-        let empty_at = self.empty_at.lock().take();
-        let found = match empty_at.filter(|(id, version)| *id == records && *version >= read_at) {
+        let empty_at = rounds.empty_at.lock().take();
+        let found = match empty_at.filter(|(id, version)| *id == records.id && *version >= read_at)
+        {
             Some((_, version)) if self.is_unchanged(records, version).await => {
                 Subscriptions { version, ..Default::default() }
             }
-            _ => subscriptions::read(self.peers.router()).await?,
+            _ => subscriptions::read(self.peers.router(), records).await?,
         };
         let is_empty = found.all.is_empty() && found.oversized.is_empty();
         // A standby's imports arrive below the version of the scan.
         let is_empty = is_empty && self.peers.router().current_map()?.check_primary().is_ok();
-        *self.empty_at.lock() = is_empty.then_some((records, found.version));
+        *rounds.empty_at.lock() = is_empty.then_some((records.id, found.version));
         Ok(found)
     }
 
-    /// Returns whether all shards report no change of a keyspace above a version.
-    async fn is_unchanged(&self, keyspace: KeyspaceId, after: u64) -> bool {
+    /// Returns whether all shards of a keyspace report no change of it above a version.
+    async fn is_unchanged(&self, keyspace: &Keyspace, after: u64) -> bool {
         let Ok(map) = self.peers.router().current_map() else { return false };
         let deadline = Instant::now() + STEP_TIMEOUT;
-        for shards in map.shards().chunks(FAN_OUT_MAX) {
+        for shards in map.ring(keyspace.ring).shards().chunks(FAN_OUT_MAX) {
             let mut reads = Vec::new();
             for shard in shards {
-                let request = walk::changes_of(shard, keyspace, after);
+                let request = walk::changes_of(shard, keyspace.id, after);
                 reads.push(walk::is_unchanged(&self.peers, request, deadline));
             }
             if join_all(reads).await.contains(&false) {
@@ -480,9 +498,15 @@ impl Retention {
     }
 
     /// Counts a failed round, and holds all keyspaces once rounds keep failing.
-    async fn on_failure(&self, map: &ShardMap, groups: &[Arc<Group>], fault: &Fault) {
+    async fn on_failure(
+        &self,
+        rounds: &Rounds,
+        map: &ShardMap,
+        groups: &[Arc<Group>],
+        fault: &Fault,
+    ) {
         let failed_rounds = {
-            let mut report = self.report.lock();
+            let mut report = rounds.report.lock();
             report.failed_rounds = match fault.reason {
                 // A restore or an operator closed it on purpose, and it gains no subscription.
                 Reason::KeyspaceClosed => 0,
@@ -495,7 +519,7 @@ impl Retention {
         for group in groups {
             updates.push(timeout(STEP_TIMEOUT, async move {
                 if failed_rounds >= FAILED_ROUNDS_MIN {
-                    self.hold_all(map, group).await;
+                    self.hold_all(map, rounds.ring, group).await;
                 } else {
                     self.release_for_scans(group).await;
                 }
@@ -515,7 +539,7 @@ impl Retention {
 
     /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription. The
     /// next round that succeeds replaces these holds.
-    async fn hold_all(&self, map: &ShardMap, group: &Group) {
+    async fn hold_all(&self, map: &ShardMap, ring: RingId, group: &Group) {
         if !self.has_current_holds(group).await {
             return;
         }
@@ -523,7 +547,7 @@ impl Retention {
         let (mut holds, read_at) = group.holds_with_read_at();
         holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
         holds.retain(|hold| !is_only_for_scans(hold));
-        for id in map.keyspaces().map(|keyspace| keyspace.id.0) {
+        for id in map.ring(ring).keyspaces().map(|keyspace| keyspace.id.0) {
             let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
             if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
                 holds.push(stop(id));
@@ -580,15 +604,16 @@ impl Retention {
         self.peers.router().parts.host.group(shard).is_some_and(|group| group.leads())
     }
 
-    async fn report_of(&self, map: &ShardMap, found: &Subscriptions) -> Report {
+    async fn report_of(&self, map: &ShardMap, ring: RingId, found: &Subscriptions) -> Report {
         let mut report = Report::default();
-        let Some(records) = map.keyspace(SUBSCRIPTIONS) else { return report };
+        let Some(records) = map.ring(ring).subscriptions() else { return report };
+        let of_ring = of_ring(map, ring);
         let shard_of = |name: &str| {
             map.locate_key(records, &subscription_key(name, SubscriptionKey::Settings))
         };
         for name in found.oversized.iter().take(SUBSCRIPTIONS_MAX) {
             let why = format!(
-                "subscription {name} keeps no changes: its settings and partitions exceed \
+                "subscription {name}{of_ring} keeps no changes: its settings and partitions exceed \
                  {NAME_BYTES_MAX} bytes"
             );
             report.unheld.push((shard_of(name).id, why));
@@ -596,10 +621,13 @@ impl Retention {
         let deadline = Instant::now() + STEP_TIMEOUT;
         for Progress { name, settings, lowest, .. } in found.all.iter().take(SUBSCRIPTIONS_MAX) {
             let shard = shard_of(name);
-            let Some(keyspace) = keyspace_of(map, settings) else {
+            let Some(keyspace) = keyspace_of(map, ring, settings) else {
+                let cause = match map.keyspace(&settings.keyspace) {
+                    Some(other) if other.ring != ring => "belongs to another ring",
+                    _ => "was deleted, or restored with another id",
+                };
                 let why = format!(
-                    "subscription {name} keeps no changes: its keyspace {:?} was deleted, or \
-                     restored with another id",
+                    "subscription {name}{of_ring} keeps no changes: its keyspace {:?} {cause}",
                     settings.keyspace
                 );
                 report.unheld.push((shard.id, why));
@@ -611,7 +639,8 @@ impl Retention {
             if lag_ms > keyspace.history_ms / 2
                 && let Some(shortage) = self.shortages(shard.id, keyspace.id.0).first()
             {
-                let why = format!("subscription {name} may lose changes: {}", shortage.cause());
+                let cause = shortage.cause();
+                let why = format!("subscription {name}{of_ring} may lose changes: {cause}");
                 report.unheld.push((shard.id, why));
             }
             let has_gap = lag_ms > keep_ms.max(keyspace.history_ms)
@@ -619,6 +648,7 @@ impl Retention {
                 || self.was_unlogged(shard, keyspace, *lowest, deadline).await;
             let lag = SubscriptionLag {
                 name: name.clone(),
+                ring: rings::label(map.ring(ring)).to_owned(),
                 keyspace: keyspace.name.clone(),
                 lag: Duration::from_millis(lag_ms),
                 keep: Duration::from_millis(keep_ms),
@@ -657,23 +687,38 @@ impl Retention {
     }
 }
 
-fn holds_of(map: &ShardMap, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
+/// Returns the words that follow a subscription in a message; none in the ring `default`.
+fn of_ring(map: &ShardMap, ring: RingId) -> String {
+    match rings::label(map.ring(ring)) {
+        "" => String::new(),
+        name => format!(" of ring {name}"),
+    }
+}
+
+fn holds_of(map: &ShardMap, ring: RingId, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
     let cursors = subscriptions.iter().filter_map(|subscription| {
-        let keyspace = held_id(map, &subscription.settings)?.0;
+        let keyspace = held_id(map, ring, &subscription.settings)?.0;
         let (version, keep_ms) = (subscription.lowest, subscription.settings.keep_ms);
         Some(Hold { keyspace, version, keep_ms })
     });
     combine(cursors, now)
 }
 
-fn holders_of(map: &ShardMap, subscriptions: &[Progress], need: &Need) -> Vec<Holder> {
+fn holders_of(
+    map: &ShardMap,
+    ring: RingId,
+    subscriptions: &[Progress],
+    need: &Need,
+) -> Vec<Holder> {
+    let of_ring = of_ring(map, ring);
     let subscribed = subscriptions.iter().take(SUBSCRIPTIONS_MAX).filter_map(|it| {
-        let keyspace = Some(held_id(map, &it.settings)?.0);
-        Some(Holder { keyspace, version: it.lowest, name: format!("subscription {}", it.name) })
+        let keyspace = Some(held_id(map, ring, &it.settings)?.0);
+        let name = format!("subscription {}{of_ring}", it.name);
+        Some(Holder { keyspace, version: it.lowest, name })
     });
     let mut holders: Vec<Holder> = subscribed.collect();
     if let Need::Changes { cursor, .. } = need {
-        let name = "a continuous backup".to_owned();
+        let name = format!("a continuous backup{of_ring}");
         holders.push(Holder { keyspace: None, version: *cursor, name });
     }
     holders

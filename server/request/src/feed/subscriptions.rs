@@ -1,4 +1,4 @@
-//! Reads all subscriptions, finds their keyspaces, and refuses settings that would cost them
+//! Reads a ring's subscriptions, finds their keyspaces, and refuses settings that would cost them
 //! changes.
 //!
 //! A member may write any key below its subscription's name. So the bytes read for one name are
@@ -12,12 +12,13 @@ use bytes::Bytes;
 use coracle_proto::entity::successor;
 use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
-    PARTITIONS, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, progress,
-    subscription_key,
+    PARTITIONS, Progress, SUBSCRIPTIONS_MAX, SubscriptionKey, progress, subscription_key,
 };
 use coracle_proto::limits::KEYSPACE_NAME_MAX;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap, fenced_name};
+use coracle_proto::shard_map::{
+    DEFAULT_RING_ID, Keyspace, KeyspaceId, RingId, SYSTEM_KEYSPACE, ShardMap, fenced_name,
+};
 use coracle_proto::v1;
 
 use super::walk::{self, NAME_MAX, RULE};
@@ -32,13 +33,13 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const NAME_BYTES_MAX: usize = 1 << 20;
 /// Most bytes of one name that count toward [`ALL_BYTES_MAX`]: ten times the usual records.
 const SHARE_BYTES: usize = 128 << 10;
-/// Bytes of all names. Only more names than a cluster may have subscriptions can exceed it, and
+/// Bytes of all names. Only more names than a ring may have subscriptions can exceed it, and
 /// reading then fails.
 const ALL_BYTES_MAX: usize = SUBSCRIPTIONS_MAX * SHARE_BYTES;
 /// Bytes that a key counts beyond its size, so that the limits also bound the number of keys.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// The subscriptions of a cluster at one version.
+/// The subscriptions of a ring at one version.
 #[derive(Default)]
 pub(super) struct Subscriptions {
     pub(super) version: u64,
@@ -48,9 +49,11 @@ pub(super) struct Subscriptions {
     pub(super) oversized: Vec<String>,
 }
 
-/// A pass over the keyspace `subscriptions`, which keeps the keys of one name at a time.
+/// A pass over a keyspace of subscriptions, which keeps the keys of one name at a time.
 #[derive(Default)]
 struct Reading {
+    /// The keyspace's name.
+    keyspace: String,
     found: Subscriptions,
     /// The bytes of the earlier names, each up to [`SHARE_BYTES`].
     all_bytes: usize,
@@ -77,33 +80,36 @@ pub async fn check_settings(
     } else {
         return Ok(());
     };
-    if walk::keyspace_id(&map, SUBSCRIPTIONS).is_none() {
-        return Ok(());
-    }
-    let name = &keyspace.name;
-    let found = read(router).await.map_err(|fault| {
+    let (name, ring) = (&keyspace.name, keyspace.ring);
+    let Some(records) = walk::subscriptions(map.ring(ring)) else { return Ok(()) };
+    let found = read(router, records).await.map_err(|fault| {
         let message =
             format!("cannot check whether keyspace {name} has a subscription: {}", fault.message);
         Fault::new(fault.reason, message)
     })?;
-    let is_of_keyspace =
-        |it: &&Progress| keyspace_of(&map, &it.settings).is_some_and(|its| its.id == keyspace.id);
+    let is_of_keyspace = |it: &&Progress| {
+        keyspace_of(&map, ring, &it.settings).is_some_and(|its| its.id == keyspace.id)
+    };
     let Some(subscription) = found.all.iter().find(is_of_keyspace) else { return Ok(()) };
+    let flag = if ring == DEFAULT_RING_ID { String::new() } else { format!(" -k {name}") };
     let message = format!(
         "keyspace {name} has a subscription, which needs {need}: first run `coracle subscription \
-         rm {}`",
+         rm {}{flag}`",
         subscription.name
     );
     Err(Fault::invalid(field, message))
 }
 
-/// Reads all subscriptions at a version that covers every write acknowledged before the call.
-pub(super) async fn read(router: &Arc<Router>) -> Result<Subscriptions, Fault> {
-    let (mut reading, mut start) = (Reading::default(), Vec::new());
+/// Reads the subscriptions in `records`, at a version that covers every write acknowledged before
+/// the call.
+pub(super) async fn read(router: &Arc<Router>, records: &Keyspace) -> Result<Subscriptions, Fault> {
+    let name = &records.name;
+    let mut reading = Reading { keyspace: name.clone(), ..Reading::default() };
+    let mut start = Vec::new();
     while !reading.scan(router, start, Vec::new()).await? {
         if reading.all_bytes > ALL_BYTES_MAX {
             let message = format!(
-                "keyspace {SUBSCRIPTIONS} holds more than {ALL_BYTES_MAX} bytes under more than \
+                "keyspace {name} holds more than {ALL_BYTES_MAX} bytes under more than \
                  {SUBSCRIPTIONS_MAX} names: delete the keys that belong to no subscription"
             );
             return Err(Fault::new(Reason::TooLarge, message));
@@ -115,29 +121,34 @@ pub(super) async fn read(router: &Arc<Router>) -> Result<Subscriptions, Fault> {
     Ok(reading.found)
 }
 
-/// Returns a subscription's keyspace: the one that has both its name and its id. After a deletion
-/// or a restore, either alone can be another keyspace's.
+/// Returns a subscription's keyspace: the one in its ring that has both its name and its id. After
+/// a deletion or a restore, either alone can be another keyspace's.
 pub(super) fn keyspace_of<'a>(
     map: &'a ShardMap,
+    ring: RingId,
     settings: &v1::SubscriptionRecord,
 ) -> Option<&'a Keyspace> {
-    let keyspace = map.keyspace(&settings.keyspace)?;
+    let keyspace = map.keyspace(&settings.keyspace).filter(|it| it.ring == ring)?;
     let is_same = [0, keyspace.id.0].contains(&settings.keyspace_id);
     (is_same && keyspace.id != SYSTEM_KEYSPACE && !keyspace.is_deleted()).then_some(keyspace)
 }
 
 /// Returns the keyspace whose history a subscription holds. An id that the map lacks may be new.
-pub(super) fn held_id(map: &ShardMap, settings: &v1::SubscriptionRecord) -> Option<KeyspaceId> {
+pub(super) fn held_id(
+    map: &ShardMap,
+    ring: RingId,
+    settings: &v1::SubscriptionRecord,
+) -> Option<KeyspaceId> {
     let id = KeyspaceId(settings.keyspace_id);
     let may_be_new = id != SYSTEM_KEYSPACE && map.keyspace_by_id(id).is_none();
-    keyspace_of(map, settings).map(|keyspace| keyspace.id).or(may_be_new.then_some(id))
+    keyspace_of(map, ring, settings).map(|keyspace| keyspace.id).or(may_be_new.then_some(id))
 }
 
 /// Returns the name under which the subscriptions are read. A standby keeps the changes above their
 /// cursors too, although its keyspaces are closed.
-fn name_to_scan(map: &ShardMap) -> String {
-    let closed = map.keyspace(SUBSCRIPTIONS).filter(|_| map.role() == v1::ClusterRole::Standby);
-    fenced_name(SUBSCRIPTIONS, closed.map_or(0, |keyspace| keyspace.fence))
+fn name_to_scan(map: &ShardMap, name: &str) -> String {
+    let closed = map.keyspace(name).filter(|_| map.role() == v1::ClusterRole::Standby);
+    fenced_name(name, closed.map_or(0, |keyspace| keyspace.fence))
 }
 
 impl Reading {
@@ -150,7 +161,7 @@ impl Reading {
     ) -> Result<bool, Fault> {
         let at_version = self.found.version;
         let request = v1::ScanRequest {
-            keyspace: name_to_scan(&*router.current_map()?),
+            keyspace: name_to_scan(&*router.current_map()?, &self.keyspace),
             start: start.into(),
             end: end.into(),
             read: (at_version > 0).then(|| v1::ReadOptions { at_version, ..Default::default() }),

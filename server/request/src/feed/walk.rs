@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::peer::{ChangesRequest, ShardCursor};
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::{KeyspaceId, Shard, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, Ring, Shard};
 use coracle_proto::v1;
 use tokio::time::Instant;
 
@@ -20,9 +20,15 @@ pub(super) const RULE: EntityRule = EntityRule::Delimiter(b'/');
 /// Length of the name of a subscription or queue. Keys with a longer one belong to none.
 pub(super) const NAME_MAX: usize = 64;
 
-/// Returns the keyspace of this name. One with another entity rule holds an application's data.
-pub(super) fn keyspace_id(map: &ShardMap, name: &str) -> Option<KeyspaceId> {
-    map.keyspace(name).filter(|keyspace| keyspace.rule == RULE).map(|keyspace| keyspace.id)
+/// Returns the keyspace of a ring's subscriptions. One with another entity rule holds an
+/// application's data.
+pub(super) fn subscriptions(ring: Ring<'_>) -> Option<&Keyspace> {
+    ring.subscriptions().filter(|keyspace| keyspace.rule == RULE)
+}
+
+/// Likewise returns the keyspace of its queues.
+pub(super) fn queues(ring: Ring<'_>) -> Option<&Keyspace> {
+    ring.queues().filter(|keyspace| keyspace.rule == RULE)
 }
 
 /// Passes the entries of a scan to `visitor` until it breaks. Returns the scan's version, and

@@ -12,26 +12,26 @@
 //! A watch holds cursors and no changes. So a reader that stops costs no memory and no reads: the
 //! change log keeps what it lacks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed::{check_watch, empty_range};
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::{entity, v1};
 use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::cursors::{ArcMap, Span};
-use super::notifier;
+use super::notifier::{self, WatchedRing};
 use super::outlet::{Signal, lowest};
 use super::peers::FeedPeers;
 use super::reads::Reads;
-use super::registry::{Registry, Selection, WatchId};
+use super::registry::{Registry, Selection, WatchId, check_count};
 use super::snapshot::Snapshots;
 use crate::context::{Origin, RequestContext};
 use crate::shard_request::open_keyspace;
@@ -40,25 +40,20 @@ use crate::shard_request::open_keyspace;
 pub struct Watches {
     peers: Arc<FeedPeers>,
     snapshots: Arc<Snapshots>,
-    registry: Arc<Mutex<Registry>>,
-    reads: Arc<Reads>,
-    wake_notifier: Arc<Notify>,
+    exec: Arc<dyn Exec>,
+    /// The rings whose notifier runs. Lock it before a registry.
+    rings: Mutex<BTreeMap<RingId, WatchedRing>>,
 }
 
 impl Watches {
-    /// Spawns the notifier on `exec`. All tasks end with the router's shutdown signal.
+    /// Creates it. A notifier runs on `exec` while its ring has watches. All tasks end with the
+    /// router's shutdown signal.
     pub fn start(
         peers: Arc<FeedPeers>,
         snapshots: Arc<Snapshots>,
         exec: Arc<dyn Exec>,
     ) -> Arc<Watches> {
-        let registry = Arc::new(Mutex::new(Registry::default()));
-        let wake_notifier = Arc::new(Notify::new());
-        let reads = Reads::new(peers.clone(), registry.clone(), exec.clone());
-        let task =
-            notifier::run(peers.clone(), registry.clone(), reads.clone(), wake_notifier.clone());
-        exec.spawn("notifier", Box::pin(task));
-        Arc::new(Watches { peers, snapshots, registry, reads, wake_notifier })
+        Arc::new(Watches { peers, snapshots, exec, rings: Mutex::default() })
     }
 
     /// Validates and registers a watch. One from now on first fixes a version on the shards of its
@@ -79,8 +74,8 @@ impl Watches {
         check_watch(&request)?;
         self.check_running()?;
         self.check_versions(&request)?;
-        self.registry.lock().check_room()?;
         let keyspace = self.resolve(&request.keyspace, &ctx).await?;
+        check_room(&self.rings.lock(), keyspace.ring)?;
         let selection = selection_of(&request, &*self.peers.router().current_map()?, &keyspace)?;
         let mut start = start_of(&request);
         if lowest(&start) == 0 {
@@ -96,10 +91,16 @@ impl Watches {
         } else {
             keyspace.check_version(lowest(&start))?;
         }
-        let (id, signal, first) = self.registry.lock().add(selection, &start, Instant::now())?;
-        self.wake_notifier.notify_one();
+        let (ring, (id, signal, first)) = {
+            let mut rings = self.rings.lock();
+            check_room(&rings, keyspace.ring)?;
+            let ring = rings.entry(keyspace.ring).or_insert_with(|| self.follow(keyspace.ring));
+            (ring.clone(), ring.registry.lock().add(selection, &start, Instant::now())?)
+        };
+        ring.wake.notify_one();
         let mut watch = Watch {
             watches: self.clone(),
+            ring,
             id,
             signal,
             keyspace_name: request.keyspace,
@@ -113,6 +114,34 @@ impl Watches {
         Ok(watch)
     }
 
+    /// Spawns a ring's notifier, which removes the ring from `rings` once it has no watch.
+    fn follow(self: &Arc<Self>, id: RingId) -> WatchedRing {
+        let registry = Arc::new(Mutex::new(Registry::default()));
+        let reads = Reads::new(self.peers.clone(), id, registry.clone(), self.exec.clone());
+        let ring = WatchedRing { id, registry, reads, wake: Arc::default() };
+        self.exec.spawn("notifier", Box::pin(self.clone().notify(ring.clone())));
+        ring
+    }
+
+    async fn notify(self: Arc<Self>, ring: WatchedRing) {
+        let follow = async {
+            while !self.remove_if_unwatched(&ring) {
+                notifier::run(self.peers.clone(), ring.clone()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.peers.router().admission().shutdown().cancelled() => {}
+            () = follow => {}
+        }
+        ring.registry.lock().wake_all();
+    }
+
+    fn remove_if_unwatched(&self, ring: &WatchedRing) -> bool {
+        let mut rings = self.rings.lock();
+        ring.registry.lock().reset_if_empty() && rings.remove(&ring.id).is_some()
+    }
+
     /// Returns the version at which a watch from now on starts.
     async fn fix(
         &self,
@@ -122,26 +151,26 @@ impl Watches {
         deadline: Instant,
     ) -> Result<u64, Fault> {
         if let Some(position) = selection.position.filter(|_| request.arcs.is_empty()) {
-            let fixed = self.snapshots.fix_at(position, deadline).await?;
+            let fixed = self.snapshots.fix_at(keyspace.ring, position, deadline).await?;
             // One shard's clock may not yet have reached the keyspace's creation or restore.
             if keyspace.check_version(fixed).is_ok() {
                 return Ok(fixed);
             }
         }
-        self.snapshots.fix(deadline).await
+        self.snapshots.fix_in(vec![keyspace.ring], deadline).await
     }
 
     /// Returns the number of open watches.
     pub fn count(&self) -> usize {
-        self.registry.lock().count()
+        count(&self.rings.lock())
     }
 
     /// Returns the age of the version up to which this node knows the changes of the slowest
     /// watched arc; zero without watches. Without changes it reaches ten seconds.
     pub fn lag(&self) -> Duration {
         let now_ms = self.peers.router().now_ms();
-        let slowest = self.registry.lock().slowest(now_ms, Instant::now());
-        slowest.map_or(Duration::ZERO, |(_, lag)| lag)
+        let slowest = |ring: &WatchedRing| ring.registry.lock().slowest(now_ms, Instant::now());
+        self.rings.lock().values().filter_map(slowest).map(|(_, lag)| lag).max().unwrap_or_default()
     }
 
     fn check_running(&self) -> Result<(), Fault> {
@@ -183,6 +212,7 @@ impl Watches {
 /// An open watch. Dropping it closes it.
 pub struct Watch {
     watches: Arc<Watches>,
+    ring: WatchedRing,
     id: WatchId,
     signal: Arc<Signal>,
     /// As requested, so possibly with a fence.
@@ -211,7 +241,7 @@ impl Watch {
             match self.take() {
                 Ok(Some(response)) => return Ok(response),
                 Ok(None) => self.signal.wake.notified().await,
-                Err(fault) => self.watches.registry.lock().end(self.id, fault),
+                Err(fault) => self.ring.registry.lock().end(self.id, fault),
             }
         }
     }
@@ -221,8 +251,8 @@ impl Watch {
     pub fn check(&mut self, number: u64) {
         // The time to answer runs once the round and a read can have crossed the distance.
         let travel = self.watches.peers.router().timing().round_trip * 4;
-        if self.watches.registry.lock().check(self.id, number, Instant::now() + travel) {
-            self.watches.wake_notifier.notify_one();
+        if self.ring.registry.lock().check(self.id, number, Instant::now() + travel) {
+            self.ring.wake.notify_one();
         }
     }
 
@@ -232,8 +262,8 @@ impl Watch {
         let router = watches.peers.router();
         watches.check_running()?;
         let map = router.current_map()?;
-        let taken = watches.registry.lock().take(self.id, &map, Instant::now());
-        watches.reads.start(taken.reads);
+        let taken = self.ring.registry.lock().take(self.id, map.ring(self.ring.id), Instant::now());
+        self.ring.reads.start(taken.reads);
         // After taking, so that no response resolves a version beyond a restore.
         self.check_keyspace(&*router.current_map()?)?;
         let Some((mut response, slices)) = taken.response else { return Ok(None) };
@@ -268,8 +298,18 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.watches.registry.lock().remove(self.id);
+        self.ring.registry.lock().remove(self.id);
     }
+}
+
+fn count(rings: &BTreeMap<RingId, WatchedRing>) -> usize {
+    rings.values().map(|ring| ring.registry.lock().count()).sum()
+}
+
+/// Fails if the node is cut off from a ring, or serves as many watches as it may.
+fn check_room(rings: &BTreeMap<RingId, WatchedRing>, ring: RingId) -> Result<(), Fault> {
+    rings.get(&ring).map_or(Ok(()), |ring| ring.registry.lock().check_room())?;
+    check_count(count(rings))
 }
 
 fn watched_keyspace(map: &ShardMap, name: &str, ctx: &RequestContext) -> Result<Keyspace, Fault> {

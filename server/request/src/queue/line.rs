@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::queue::{Fate, Stagger, StoredTask, Terms, WAIT_MAX};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardId};
@@ -297,15 +296,16 @@ impl Line {
     ) -> Result<(Vec<Bytes>, Option<Bytes>), Fault> {
         let (map, deadline) = (router.current_map()?, Instant::now() + SCAN_TIMEOUT);
         let keyspace = map.keyspace_by_id(KeyspaceId(self.entity.keyspace));
+        let keyspace = keyspace.ok_or_else(recreated_keyspace)?;
         let request = v1::ScanRequest {
-            keyspace: QUEUES.to_owned(),
+            keyspace: keyspace.name.clone(),
             start,
             prefix: due_prefix(&self.name.2),
             limit: limit as u64,
             keys_only: true,
             ..Default::default()
         };
-        let spec = PageSpec::new(&map, keyspace.ok_or_else(recreated_keyspace)?, &request)?;
+        let spec = PageSpec::new(&map, keyspace, &request)?;
         let page = read_page(group, &spec, None, 0, Some(self.entity.position), deadline).await;
         let (page, _) = page.map_err(|it| router.to_api_error(&map, group.shard(), group, it))?;
         Ok(page.into_keys())

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coracle_proto::limits::SCAN_PAGE_BYTES;
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::shard_map::{Shard, ShardMap};
+use coracle_proto::shard_map::{Ring, RingId, Shard};
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -202,21 +202,22 @@ impl ScanLanes {
     }
 }
 
-/// Fixes the scan's version on every shard. Shards that accept the proposed version also return
-/// their first page.
+/// Fixes the scan's version on every shard of its ring. Shards that accept the proposed version
+/// also return their first page.
 pub(super) async fn fix(
     router: &Arc<Router>,
+    ring: RingId,
     token: &ScanToken,
     request: &v1::ScanRequest,
     ctx: &RequestContext,
 ) -> Result<(u64, Vec<ShardVersion>), Fault> {
     let from = if token.version > 0 { 0 } else { router.newest_version() };
-    let request_for = |map: &ShardMap, shard: &Shard| {
+    let request_for = |ring: Ring<'_>, shard: &Shard| {
         let length = shard.arc.map_or(0, |arc| arc.end().wrapping_sub(arc.start().0));
-        let page = Some(Box::new(first_page(token, request, map.shards().len(), length)));
+        let page = Some(Box::new(first_page(token, request, ring.shards().len(), length)));
         v1::FixVersionRequest { route: None, version: token.version, from, page }
     };
-    let fixed = fix_version::fix_on_ring(router, request_for, ctx).await?;
+    let fixed = fix_version::fix_on_ring(router, ring, request_for, ctx).await?;
     let highest = fixed.iter().map(|(_, fixed)| fixed.version).max().unwrap_or(0);
     Ok((if token.version > 0 { token.version } else { highest }, fixed))
 }

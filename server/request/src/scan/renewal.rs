@@ -1,13 +1,13 @@
 //! Names the versions of a node's long scans to the shards' leaders, which hold them (see
-//! `scan_holds`). A scan of one entity counts for all shards too, because a merge keeps the higher
-//! GC threshold.
+//! `scan_holds`). A scan of one entity counts for all shards of its ring too, because a merge keeps
+//! the higher GC threshold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, Ring, RingId};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, v1};
 use coracle_raft::apply::history::{PIN_MS_MAX, RETENTION_MS_MIN};
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::RequestContext;
 use crate::fix_version::FAN_OUT_MAX;
+use crate::rings;
 use crate::router::Router;
 use crate::scan_holds::{KEEP, UNTIL_SCANS_END};
 
@@ -50,17 +51,23 @@ struct Named {
 pub(crate) async fn run(router: &Arc<Router>) {
     // A restarted node must not withdraw what the tokens of its last run need.
     let holder = HybridTime::at_ms(router.now_ms()).0 | u64::from(router.node().0 as u16);
+    rings::run_for_each(router.map(), |ring| run_in(router, ring, holder)).await;
+}
+
+async fn run_in(router: &Arc<Router>, ring: RingId, holder: u64) {
     let mut named: BTreeMap<u32, Named> = BTreeMap::new();
     loop {
+        let has_served = router.scans.has_served.notified();
         let needs = router.scans.served();
         if needs.is_empty() && named.is_empty() {
-            router.scans.has_served.notified().await;
+            has_served.await;
             continue;
         }
         let ids: BTreeSet<u32> = needs.keys().chain(named.keys()).copied().collect();
         for id in ids {
             let Ok(map) = router.current_map() else { break };
-            let Some(keyspace) = map.keyspace_by_id(KeyspaceId(id)) else {
+            let keyspace = map.keyspace_by_id(KeyspaceId(id));
+            let Some(keyspace) = keyspace.filter(|it| it.ring == ring) else {
                 named.remove(&id);
                 continue;
             };
@@ -77,7 +84,8 @@ pub(crate) async fn run(router: &Arc<Router>) {
             let Some((version, until)) = need else {
                 // A leader that misses this keeps the version as long as it was told to.
                 if let Some(last) = named.remove(&id) {
-                    send_to_all(router, &map, request(last.version, Duration::ZERO)).await;
+                    send_to_all(router, map.ring(ring), request(last.version, Duration::ZERO))
+                        .await;
                 }
                 continue;
             };
@@ -87,7 +95,7 @@ pub(crate) async fn run(router: &Arc<Router>) {
                 let interval_ms = RENEW_MS.min(keyspace.history_ms.max(RETENTION_MS_MIN) / 4);
                 (last.version, last.next) = (version, now + Duration::from_millis(interval_ms));
                 let keep = until.saturating_duration_since(now);
-                renew(router, &map, request(version, keep), &mut last.pin).await;
+                renew(router, map.ring(ring), request(version, keep), &mut last.pin).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -118,20 +126,21 @@ fn is_due(history_ms: u64, age_ms: u64) -> bool {
 /// shards, since that node may come to lead any.
 async fn renew(
     router: &Arc<Router>,
-    map: &ShardMap,
+    ring: Ring<'_>,
     request: v1::PinVersionRequest,
     pinned: &mut Option<u64>,
 ) {
-    let (version, errors) = (request.version, send_to_all(router, map, request.clone()).await);
+    let (version, errors) = (request.version, send_to_all(router, ring, request.clone()).await);
     // An earlier release takes the request for a pin, and refuses its end or its version.
     let is_refusal =
         |reason: &Reason| matches!(reason, Reason::InvalidArgument | Reason::VersionGone);
-    if map.active_version() >= formats::CHANGE_LOG && !errors.iter().any(is_refusal) {
+    let active = router.map().current().map_or(0, |map| map.active_version());
+    if active >= formats::CHANGE_LOG && !errors.iter().any(is_refusal) {
         return;
     }
     let (pin, until_ms) = next_pin(*pinned, version, router.now_ms());
     let request = v1::PinVersionRequest { version: pin, until_ms, ..request };
-    let errors = send_to_all(router, map, request).await;
+    let errors = send_to_all(router, ring, request).await;
     // A shard that has lost an earlier scan's version may still have this one.
     *pinned = Some(pin).filter(|pin| *pin >= version || !errors.contains(&Reason::VersionGone));
 }
@@ -146,14 +155,14 @@ fn next_pin(last: Option<u64>, version: u64, now_ms: u64) -> (u64, u64) {
     (pin, now_ms.min(HybridTime(pin).ms() + PINNED_AGE_MS_MAX) + KEEP_MS)
 }
 
-/// Sends a `PinVersionRequest` to every shard's leader. Returns the reasons of those that fail.
+/// Sends a `PinVersionRequest` to all leaders of a ring. Returns the reasons of those that fail.
 async fn send_to_all(
     router: &Arc<Router>,
-    map: &ShardMap,
+    ring: Ring<'_>,
     request: v1::PinVersionRequest,
 ) -> Vec<Reason> {
     let (version, mut requests) = (request.version, Vec::new());
-    for shard in map.shards() {
+    for shard in ring.shards() {
         let route = Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
         requests.push(v1::PinVersionRequest { route, ..request.clone() });
     }

@@ -163,10 +163,27 @@ pub(crate) fn requested_keyspace(operation: &Operation) -> Option<&str> {
         Operation::FixVersion(request) => &request.page.as_ref()?.keyspace,
         Operation::ImportArc(request) => &request.keyspace,
         Operation::Commit(request) => &request.items.first()?.keyspace,
-        Operation::Queue(_) => QUEUES,
+        Operation::Queue(request) => queue_keyspace(request),
         Operation::PinVersion(_) | Operation::Step(_) => return None,
     };
     Some(name)
+}
+
+/// Returns the keyspace that the field `keyspace` of a queue's call stands for.
+pub fn queue_keyspace_name(field: &str) -> &str {
+    if field.is_empty() { QUEUES } else { field }
+}
+
+/// Returns the keyspace of a queue's call.
+pub(crate) fn queue_keyspace(request: &v1::QueueRequest) -> &str {
+    queue_keyspace_name(match &request.kind {
+        Some(Kind::Take(v1::TakeRequest { keyspace, .. }))
+        | Some(Kind::Extend(v1::ExtendRequest { keyspace, .. }))
+        | Some(Kind::Finish(v1::FinishRequest { keyspace, .. }))
+        | Some(Kind::Fail(v1::FailRequest { keyspace, .. }))
+        | Some(Kind::Wait(v1::WaitRequest { keyspace, .. })) => keyspace,
+        None => "",
+    })
 }
 
 /// Returns the shard of the operation's first key.
@@ -175,7 +192,9 @@ pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Optio
         Some(map.locate_key(map.requested_keyspace(keyspace)?.0, key).id)
     };
     match operation {
-        Operation::Queue(request) => locate((QUEUES, &queue_keys::prefix(request.queue()))),
+        Operation::Queue(request) => {
+            locate((queue_keyspace(request), &queue_keys::prefix(request.queue())))
+        }
         _ => locate(first_key(operation)?),
     }
 }

@@ -44,7 +44,7 @@ pub(crate) async fn write(node: &Node, shard: u64, value: &str) -> u64 {
 }
 
 async fn snapshot(node: &Node) -> u64 {
-    node.feed.snapshots.fix(Instant::now() + LONG).await.unwrap()
+    node.feed.snapshots.fix(&[], Instant::now() + LONG).await.unwrap()
 }
 
 /// Returns a long poll of `default` on the shards of node 2.

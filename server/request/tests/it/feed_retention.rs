@@ -12,7 +12,7 @@ use coracle_proto::formats::COUNTER_TTL;
 use coracle_proto::queue_keys::QueueKey;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{DEFAULT_RING_ID, ShardId};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::command::Settings;
@@ -184,7 +184,7 @@ async fn one_node_reads_the_cursors_for_all_unless_it_is_old() {
         seek(&nodes.one, old).await;
         sleep(Duration::from_secs(12)).await;
         assert_eq!((group.holds()[0].version, group.holds()[0].keep_ms), (old, 3_600_000));
-        assert!(two.has_subscription("mailer"));
+        assert!(two.has_subscription("", "mailer"));
         stop.cancel();
         nodes.stop().await;
     }
@@ -270,7 +270,7 @@ async fn a_cursor_from_before_the_change_logs_is_a_gap() {
     }
     install(&nodes, "rows", shard_map(3));
     // A snapshot waits for the entries that start the change logs.
-    let logged = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    let logged = nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
     assert!(has_gap(&nodes).await);
     seek(&nodes.one, logged).await;
     assert!(!has_gap(&nodes).await);
@@ -299,7 +299,7 @@ async fn a_change_log_that_is_or_was_off_is_a_gap() {
         }
     }
     assert!(has_gap(&nodes).await, "only the shards show it");
-    let now = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    let now = nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
     seek(&nodes.one, now).await;
     assert!(!has_gap(&nodes).await);
     nodes.stop().await;
@@ -386,7 +386,7 @@ async fn failing_rounds_are_reported_and_keep_the_changes_of_an_unseen_subscript
 #[tokio::test(start_paused = true)]
 async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
     let nodes = Nodes::start().await;
-    let now = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    let now = nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
     let (base, change) = (now - (600_000 << 16), now - (500_000 << 16));
     let send = async |fence: u64, is_base: bool, version: u64| {
         let record =
@@ -514,7 +514,7 @@ async fn rounds_write_nothing_until_there_is_a_subscription() {
             group.read(deadline, |view| view.position.index).await.unwrap()
         };
         // A snapshot waits for the entries that start the change logs.
-        nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+        nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
         retention.round().await.unwrap();
         let before = applied().await;
         nodes.clock.advance(MINUTE / 2);
@@ -533,13 +533,13 @@ async fn history_waits_for_a_backup_although_a_previous_leader_scanned_later() {
     let nodes = with_keyspace_like("rows").await;
     let (retention, group) =
         (retention(&nodes.one, false), nodes.one.host.group(ShardId(1)).unwrap());
-    nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
     retention.round().await.unwrap();
     let cursor = write(&nodes.one, 1, "in a delta").await;
     group.set_holds(cursor, Vec::new()).await.unwrap();
 
-    retention.set_backup_cursor(Arc::new(move || ready(Ok::<_, Fault>(Some(cursor))).boxed()));
-    retention.round_for_backup().await.unwrap();
+    retention.set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
+    retention.round_for_backup(DEFAULT_RING_ID).await.unwrap();
     let first = write(&nodes.one, 1, "a").await;
     nodes.clock.advance(MINUTE * 30);
     let second = write(&nodes.one, 1, "b").await;

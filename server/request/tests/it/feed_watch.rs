@@ -138,7 +138,7 @@ async fn write_keys(node: &Node) -> Vec<Written> {
 }
 
 async fn snapshot(node: &Node) -> u64 {
-    node.feed.snapshots.fix(Instant::now() + TIMEOUT).await.expect("a quorum")
+    node.feed.snapshots.fix(&[], Instant::now() + TIMEOUT).await.expect("a quorum")
 }
 
 fn rules() -> EntityRules {

@@ -16,6 +16,7 @@ mod service_forward;
 mod service_harness;
 mod service_locked_reads;
 mod service_queue;
+mod service_rings;
 mod service_rounds;
 mod service_router;
 mod service_scan;

@@ -12,6 +12,9 @@ fn each_mutant_fails_its_test() {
         (Mutant::ReportsUnstoredAbort, "a_lock_that_lasts_refuses_batches"),
         (Mutant::GetsIgnoreLocks, "gets_wait_for_a_lock_unless"),
         (Mutant::GetsIgnoreLocks, "a_poll_does_not_confirm_a_locked_shard"),
+        (Mutant::ServesOtherRing, "a_route_into_another_ring_is_stale"),
+        (Mutant::ServesOtherRing, "a_replica_of_another_ring_is_no_newer_owner"),
+        (Mutant::AdmitsCrossRing, "a_batch_over_two_rings_changes_nothing"),
     ];
     // Release builds have no mutants.
     for (mutant, test) in cases.into_iter().filter(|_| cfg!(debug_assertions)) {

@@ -378,7 +378,11 @@ async fn token_arc_spanning_two_shards_is_fully_deleted() {
     wrong.shards.remove(2);
     let map = coracle_proto::shard_map::ShardMap::from_proto(&wrong).unwrap();
     let keyspace = map.keyspace("").unwrap();
-    let both = DeleteToken::of_arc(&range("", ""), keyspace.id, map.shards()[0].arc.unwrap());
+    let both = DeleteToken::of_arc(
+        &range("", ""),
+        keyspace.id,
+        map.default_ring().shards()[0].arc.unwrap(),
+    );
     let fixed = begun(&nodes.one, range("", "")).await.unwrap();
     let version = DeleteToken::decode(&fixed.resume_token).unwrap().version;
     let both = DeleteToken { version, ..both };

@@ -59,6 +59,9 @@ pub(crate) const MUTANT: &str = "CORACLE_MODEL_MUTANT";
 
 pub(crate) const SEED: u64 = 7;
 
+/// The id of the second ring in [`ring_map`].
+pub(crate) const US: u64 = 7;
+
 /// The wall clock of all nodes, which a test can advance.
 pub(crate) struct TestClock {
     base_ms: fn() -> u64,
@@ -389,6 +392,34 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
     }
 }
 
+/// Returns [`shard_map`] with `subscriptions` (id 3), and with the ring `us`. Node 1 holds its two
+/// shards, 7 and 8. Its keyspaces are `users-us` (id 4, whole keys), `queues-us` and
+/// `subscriptions-us`.
+pub(crate) fn ring_map(epoch: u64) -> v1::ShardMap {
+    let mut map = v1::ShardMap { new_shards_from: US + 2, ..shard_map(epoch) };
+    for (id, arc) in (US..).zip(equal_arcs(2)) {
+        let replicas = vec![v1::Replica { id: 100 + id, node: 1, role: 1, ..Default::default() }];
+        let (start, end) = (arc.start().0, arc.end());
+        map.shards.push(v1::Shard { id, ring: US, start, end, replicas, ..map.shards[1].clone() });
+    }
+    for (id, name, ring, model) in [
+        (3, "subscriptions", 0, 2),
+        (4, "users-us", US, 1),
+        (5, "queues-us", US, 2),
+        (6, "subscriptions-us", US, 2),
+    ] {
+        let (name, model) = (name.to_owned(), map.keyspaces[model].clone());
+        map.keyspaces.push(v1::Keyspace { id, name, ring, ..model });
+    }
+    map.nodes.iter_mut().for_each(|node| node.region = "lab".to_owned());
+    for (id, name) in [(0, "default"), (US, "us")] {
+        let regions =
+            vec![v1::RegionReplicas { region: "lab".to_owned(), voters: 1, read_replicas: 0 }];
+        map.rings.push(v1::Ring { id, name: name.to_owned(), regions, ..Default::default() });
+    }
+    map
+}
+
 impl Nodes {
     /// Starts both nodes on a paused clock, and waits for all leaders and change logs.
     pub(crate) async fn start() -> Nodes {
@@ -397,15 +428,20 @@ impl Nodes {
 
     /// Starts both nodes at an active version.
     pub(crate) async fn start_at(active_version: u32) -> Nodes {
-        Nodes::start_in(None, active_version).await
+        Nodes::start_in(None, v1::ShardMap { active_version, ..shard_map(1) }).await
+    }
+
+    /// Starts both nodes with [`ring_map`].
+    pub(crate) async fn start_with_rings() -> Nodes {
+        Nodes::start_in(None, ring_map(1)).await
     }
 
     /// Starts both nodes on real threads and files, for tests that run in real time.
     pub(crate) async fn start_real() -> Nodes {
-        Nodes::start_in(Some(tempfile::tempdir().expect("a scratch directory")), NEWEST).await
+        Nodes::start_in(Some(tempfile::tempdir().expect("a scratch directory")), shard_map(1)).await
     }
 
-    async fn start_in(dir: Option<TempDir>, active_version: u32) -> Nodes {
+    async fn start_in(dir: Option<TempDir>, map: v1::ShardMap) -> Nodes {
         if let Ok(name) = std::env::var(MUTANT) {
             Mutant::from_name(&name).expect("a known mutant").enable();
         }
@@ -413,8 +449,8 @@ impl Nodes {
         let base_ms = if real_dir.is_some() { system_ms } else { testing::now_ms };
         let clock = Arc::new(TestClock { base_ms, ahead_ms: AtomicI64::new(0) });
         let net = Arc::new(TestNet::default());
-        let one = start(1, active_version, real_dir, &net, &clock).await;
-        let two = start(2, active_version, real_dir, &net, &clock).await;
+        let one = start(1, &map, real_dir, &net, &clock).await;
+        let two = start(2, &map, real_dir, &net, &clock).await;
         Nodes { one, two, net, clock, _dir: dir }
     }
 
@@ -443,7 +479,7 @@ fn env(id: u64, real_dir: Option<&Path>) -> (HookedExec, Arc<dyn Fs>) {
 
 async fn start(
     id: u64,
-    active_version: u32,
+    map: &v1::ShardMap,
     real_dir: Option<&Path>,
     net: &Arc<TestNet>,
     clock: &Arc<TestClock>,
@@ -473,8 +509,7 @@ async fn start(
     });
     host.open_all(&recovery).await.expect("the host opens");
     let node = NodeId(id);
-    let map = ShardMap::from_proto(&v1::ShardMap { active_version, ..shard_map(1) });
-    let map = map.expect("a valid map");
+    let map = ShardMap::from_proto(map).expect("a valid map");
     create_groups(&host, &map, node).await;
     let cache = MapCache::new();
     cache.update(map).expect("the first map");
@@ -506,9 +541,10 @@ async fn start(
 }
 
 async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
-    for shard in map.shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
+    for shard in map.data_shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
         let arc = shard.arc.map(|arc| (arc.start().0, arc.end()));
-        let initial = Descriptor { shard: shard.id.0, arc, epoch: shard.epoch.0 };
+        let initial =
+            Descriptor { shard: shard.id.0, ring: shard.ring.0, arc, epoch: shard.epoch.0 };
         let replica = ReplicaId(shard.replicas[0].id.0);
         let group = host.create(replica, initial).await.expect("a fresh replica");
         group.initialize([(replica.0, node)].into()).await.expect("the only replica");

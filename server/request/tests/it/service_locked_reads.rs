@@ -112,7 +112,7 @@ async fn scans_and_snapshots_include_a_batch_from_a_faster_clock() {
     pages(&nodes.one, rows).await.expect("another keyspace does not wait");
     let committed = pending.group.clock() + HybridTime::at_ms(300).0;
     {
-        let snapshot = nodes.one.feed.snapshots.fix(later());
+        let snapshot = nodes.one.feed.snapshots.fix(&[], later());
         let mut both = pin!(futures_util::future::join(pages(&nodes.one, scan()), snapshot));
         timeout(PAUSE, &mut both).await.expect_err("they wait");
         pending.resolve(committed).await;
@@ -199,7 +199,7 @@ async fn a_snapshot_outwaits_a_lock_that_a_get_gives_up_on() {
     let nodes = Nodes::start().await;
     let pending = Pending::prepare(&nodes).await;
     {
-        let mut snapshot = pin!(nodes.one.feed.snapshots.fix(later()));
+        let mut snapshot = pin!(nodes.one.feed.snapshots.fix(&[], later()));
         timeout(PAUSE, &mut snapshot).await.expect_err("it waits");
         let refused = nodes.two.get(get(&key_on(3))).await.unwrap_err();
         assert_eq!(refused.reason, Reason::KeyLocked, "{refused}");

@@ -90,18 +90,23 @@ impl Jobs {
 
     async fn finish(&self, task: &v1::TakenTask) -> bool {
         let (queue, receipt) = (self.name.clone(), task.receipt.clone());
-        let finish = v1::FinishRequest { queue, receipt, request_id: None };
+        let finish = v1::FinishRequest { queue, receipt, ..Default::default() };
         self.call(Kind::Finish(finish)).await.unwrap().applied
     }
 
     async fn extend(&self, task: &v1::TakenTask, lease_ms: u64) -> bool {
         let (queue, receipt) = (self.name.clone(), task.receipt.clone());
-        let extend = v1::ExtendRequest { queue, receipt, lease_ms, request_id: None };
+        let extend = v1::ExtendRequest { queue, receipt, lease_ms, ..Default::default() };
         self.call(Kind::Extend(extend)).await.unwrap().applied
     }
 
     async fn wait(&self, node: &Node, take_id: Option<v1::RequestId>) -> v1::QueueResponse {
-        let wait = v1::WaitRequest { queue: self.name.clone(), wait_ms: 10_000, take_id };
+        let wait = v1::WaitRequest {
+            queue: self.name.clone(),
+            wait_ms: 10_000,
+            take_id,
+            ..Default::default()
+        };
         let wait = Operation::Queue(v1::QueueRequest { route: None, kind: Some(Kind::Wait(wait)) });
         response_of(node.router.await_task(&wait, &RequestContext::client(None)).await.unwrap())
     }
@@ -325,7 +330,7 @@ async fn mistaken_calls_and_those_before_the_upgrade_are_refused() {
     for kind in [
         Kind::Take(v1::TakeRequest { queue: "a/b".into(), ..jobs.request(1) }),
         Kind::Take(v1::TakeRequest { backoff_min_ms: 9, backoff_max_ms: 8, ..jobs.request(1) }),
-        Kind::Finish(v1::FinishRequest { queue, receipt, request_id: None }),
+        Kind::Finish(v1::FinishRequest { queue, receipt, ..Default::default() }),
     ] {
         assert_eq!(jobs.call(kind).await.unwrap_err().reason, Reason::InvalidArgument);
     }

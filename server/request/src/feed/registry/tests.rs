@@ -77,12 +77,12 @@ fn a_watch_of_one_entity_concerns_only_the_polls_of_its_position() {
     }
 
     // It still takes the page that a poll brings for the whole shard.
-    registry.take(id, &map(), now);
+    registry.take(id, map().default_ring(), now);
     let from = peer::ShardCursor { shard: 1, start: 0, end: 0, after: 10 };
     registry.attach(registry.read_selections(now).0[0], &from, page(), now);
     book(&mut registry, 0);
-    assert!(registry.serve_marked(&map()).1.is_empty());
-    assert!(registry.take(id, &map(), now).response.is_some());
+    assert!(registry.serve_marked(map().default_ring()).1.is_empty());
+    assert!(registry.take(id, map().default_ring(), now).response.is_some());
     registry.remove(id);
     assert!(!registry.is_watched(Span::RING) && registry.by_position.is_empty());
 }
@@ -100,12 +100,13 @@ fn equal_watches_share_one_read_and_idle_ones_make_none() {
     let (mut registry, map, now) = (registry(), map(), Instant::now());
     let watches = ["a", "a", "n"].map(|start| add(&mut registry, 1, start));
     book(&mut registry, 0);
-    let reads: Vec<_> = watches.iter().flat_map(|id| registry.take(*id, &map, now).reads).collect();
+    let reads: Vec<_> =
+        watches.iter().flat_map(|id| registry.take(*id, map.default_ring(), now).reads).collect();
     assert_eq!(reads.len(), 1);
     let answer = peer::ChangesResponse { upto: 25, ..Default::default() };
     registry.finish(&reads[0].query, Page::decode(&reads[0].query, answer), now);
     for id in &watches[..2] {
-        assert!(registry.take(*id, &map, now).reads.is_empty());
+        assert!(registry.take(*id, map.default_ring(), now).reads.is_empty());
         assert_eq!(versions(&registry, *id), [25]);
     }
     watches.into_iter().for_each(|id| registry.remove(id));
@@ -127,11 +128,11 @@ fn page() -> peer::ChangesResponse {
 fn a_waiting_reader_wakes_only_with_its_page_and_a_stopped_one_causes_no_read() {
     let (mut registry, map, now) = (registry(), map(), Instant::now());
     let [waiting, _stopped] = ["a", "b"].map(|start| add(&mut registry, 1, start));
-    assert!(registry.take(waiting, &map, now).response.is_none());
+    assert!(registry.take(waiting, map.default_ring(), now).response.is_none());
     let (_, selections) = registry.read_selections(now + Duration::from_secs(60));
     assert!(selections.len() == 1 && selections[0].start == "a", "{selections:?}");
     book(&mut registry, 0);
-    let (marked, reads) = registry.serve_marked(&map);
+    let (marked, reads) = registry.serve_marked(map.default_ring());
     assert_eq!((marked, reads.len(), is_woken(&registry, waiting)), (2, 1, false));
     registry.finish(&reads[0].query, Page::decode(&reads[0].query, page()), now);
     assert!(is_woken(&registry, waiting));
@@ -142,14 +143,14 @@ fn an_attached_page_replaces_the_read_only_if_it_leaves_no_gap() {
     for (after, reads, version) in [(10, 0, 20), (15, 1, 14)] {
         let (mut registry, map, now) = (registry(), map(), Instant::now());
         let id = add(&mut registry, 1, "a");
-        registry.take(id, &map, now);
+        registry.take(id, map.default_ring(), now);
         let from = peer::ShardCursor { shard: 1, start: 0, end: 0, after };
         let (selections, _) = registry.read_selections(now);
         registry.attach(selections[0], &from, page(), now);
         book(&mut registry, 0);
-        assert_eq!(registry.serve_marked(&map).1.len(), reads);
+        assert_eq!(registry.serve_marked(map.default_ring()).1.len(), reads);
         assert_eq!(is_woken(&registry, id), reads == 0);
-        assert_eq!(registry.take(id, &map, now).response.is_some(), reads == 0);
+        assert_eq!(registry.take(id, map.default_ring(), now).response.is_some(), reads == 0);
         assert_eq!(versions(&registry, id), [version]);
     }
 }

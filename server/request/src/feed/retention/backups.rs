@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::RingId;
 use coracle_raft::command::Hold;
 use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
@@ -13,9 +14,9 @@ use crate::scan_holds::is_only_for_scans;
 /// Time for which shards keep changes that no delta has. Beyond it, the backup has a gap.
 const KEEP_MS: u64 = 24 * 3_600 * 1_000;
 
-/// Asks the controller for the lowest cursor of all continuous backups; `None` if there is none.
+/// Asks the controller for the lowest cursor of a ring's continuous backups; `None` if it has none.
 pub type AskBackupCursor =
-    Arc<dyn Fn() -> BoxFuture<'static, Result<Option<u64>, Fault>> + Send + Sync>;
+    Arc<dyn Fn(RingId) -> BoxFuture<'static, Result<Option<u64>, Fault>> + Send + Sync>;
 
 /// What a round has learned about continuous backups.
 #[derive(Clone, Debug, PartialEq, Eq)]

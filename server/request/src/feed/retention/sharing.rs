@@ -1,12 +1,12 @@
-//! Lets the rounds of all nodes share one read of the subscriptions, which visits every shard.
+//! Lets the rounds of all nodes share one read of a ring's subscriptions, which visits its shards.
 //!
-//! Rounds begin at the same times of the cluster's clock, and ask the leader of the first shard.
+//! Rounds begin at the same times of the cluster's clock, and ask the leader of its first shard.
 //! It reads for the first that asks. A node that gets no answer reads for itself.
 
 use std::time::Duration;
 
 use coracle_proto::feed_keys::{Progress, SUBSCRIPTIONS_MAX};
-use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::shard_map::Keyspace;
 use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 
@@ -56,11 +56,11 @@ impl SharedRead {
 /// Asks for the shared read. Returns `None` if it fails, or the other node predates 0.5.0.
 pub(super) async fn ask(
     peers: &FeedPeers,
-    records: KeyspaceId,
+    records: &Keyspace,
     version_min: u64,
 ) -> Option<Subscriptions> {
-    let first = peers.router().map().current()?.shards().first()?.id;
-    let subscriptions = Some(peer::SubscriptionsRequest { keyspace: records.0, version_min });
+    let first = peers.router().map().current()?.ring(records.ring).shards().first()?.id;
+    let subscriptions = Some(peer::SubscriptionsRequest { keyspace: records.id.0, version_min });
     let request = peer::PollRequest { subscriptions, ..Default::default() };
     let answer = peers.poll(peers.leader_of(first, None)?, request).await.ok()?;
     answer.subscriptions.map(from_wire)

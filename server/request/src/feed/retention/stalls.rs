@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::entity::successor;
-use coracle_proto::feed_keys::{
-    SUBSCRIPTIONS, SubscriptionKey, parse_subscription_key, subscription_key,
-};
+use coracle_proto::feed_keys::{SubscriptionKey, parse_subscription_key, subscription_key};
 use coracle_proto::peer::{ChangesRequest, ChangesResponse, ShardCursor};
 use coracle_proto::reason::Fault;
 use coracle_proto::ring::Position;
+use coracle_proto::shard_map::Keyspace;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -93,11 +92,12 @@ struct Records {
 }
 
 impl Stalls {
-    /// Looks at these subscriptions, and forgets all others. Returns the age of the oldest waiting
-    /// change of each, or zero unless it is stalled.
+    /// Looks at these subscriptions in `store`, and forgets all others. Returns the age of the
+    /// oldest waiting change of each, or zero unless it is stalled.
     pub(super) async fn round(
         &mut self,
         peers: &FeedPeers,
+        store: &Keyspace,
         names: Vec<String>,
     ) -> BTreeMap<String, Duration> {
         let known = |name| self.0.remove_entry(&name).unwrap_or((name, Observed::default()));
@@ -107,7 +107,7 @@ impl Stalls {
         in_turn.sort_by_key(|(_, observed)| observed.looked_at);
         for (name, observed) in in_turn.into_iter().take_while(|_| Instant::now() < until) {
             observed.looked_at = Some(Instant::now());
-            if let Err(fault) = observed.look(peers, name, until).await {
+            if let Err(fault) = observed.look(peers, store, name, until).await {
                 tracing::debug!(%name, %fault, "cannot check whether a subscription advances");
             }
         }
@@ -116,8 +116,14 @@ impl Stalls {
 }
 
 impl Observed {
-    async fn look(&mut self, peers: &FeedPeers, name: &str, until: Instant) -> Result<(), Fault> {
-        let records = Records::read(peers, name).await?;
+    async fn look(
+        &mut self,
+        peers: &FeedPeers,
+        store: &Keyspace,
+        name: &str,
+        until: Instant,
+    ) -> Result<(), Fault> {
+        let records = Records::read(peers, store, name).await?;
         let Some(&lowest) = records.cursors.values().min() else { return Ok(()) };
         let now_ms = peers.router().now_ms();
         let mark = Some((lowest, records.existing_from.clone()));
@@ -149,7 +155,7 @@ impl Observed {
         };
         let is_unread = |arc: &SearchedArc| !arc.is_found && arc.clear_ms <= upto_ms;
         while let Some(index) = self.arcs.iter().position(is_unread) {
-            let Some(page) = records.page(peers, &self.arcs[index], reach).await? else {
+            let Some(page) = records.page(peers, store, &self.arcs[index], reach).await? else {
                 return Ok(());
             };
             let rest = self.arcs[index].advance(page, &records.cursors, now_ms);
@@ -162,7 +168,10 @@ impl Observed {
         let age_ms = waiting.map(|arc| now_ms - arc.clear_ms).max();
         self.stalled_for = Duration::from_millis(age_ms.filter(|_| may_stall).unwrap_or(0));
         let clear = self.arcs.iter().map(|arc| arc.clear).min().unwrap_or(lowest);
-        if !records.has_members && clear > lowest && records.raise_cursors(peers, clear).await? {
+        if !records.has_members
+            && clear > lowest
+            && records.raise_cursors(peers, store, clear).await?
+        {
             // That is no progress of a member.
             self.mark = Some((clear, records.existing_from));
         }
@@ -201,9 +210,9 @@ impl SearchedArc {
 
 impl Records {
     /// Reads the members, partitions and settings. Records beyond [`NAME_BYTES_MAX`] count as none.
-    async fn read(peers: &FeedPeers, name: &str) -> Result<Records, Fault> {
+    async fn read(peers: &FeedPeers, store: &Keyspace, name: &str) -> Result<Records, Fault> {
         let request = v1::ScanRequest {
-            keyspace: SUBSCRIPTIONS.to_owned(),
+            keyspace: store.name.clone(),
             start: subscription_key(name, SubscriptionKey::Member("")).into(),
             end: [subscription_key(name, SubscriptionKey::Settings), vec![0]].concat().into(),
             ..Default::default()
@@ -242,7 +251,12 @@ impl Records {
     }
 
     /// Raises the cursors that lie below `version`. Returns false if any record has changed.
-    async fn raise_cursors(&self, peers: &FeedPeers, version: u64) -> Result<bool, Fault> {
+    async fn raise_cursors(
+        &self,
+        peers: &FeedPeers,
+        store: &Keyspace,
+        version: u64,
+    ) -> Result<bool, Fault> {
         use v1::operation::Kind;
         let mut operations = Vec::new();
         for (key, stored_at, partition) in self.stored.iter().cloned() {
@@ -259,7 +273,7 @@ impl Records {
             let condition = v1::Condition { kind: Some(v1::condition::Kind::IfVersion(stored_at)) };
             operations.push(v1::Operation { key, condition: Some(condition), kind: Some(kind) });
         }
-        let keyspace = SUBSCRIPTIONS.to_owned();
+        let keyspace = store.name.clone();
         let write =
             Operation::Write(v1::WriteRequest { keyspace, operations, ..Default::default() });
         let answer = peers.router().execute(write, &RequestContext::internal(READ_TIMEOUT)).await?;
@@ -271,13 +285,14 @@ impl Records {
     async fn page(
         &self,
         peers: &FeedPeers,
+        store: &Keyspace,
         arc: &SearchedArc,
         reach: u64,
     ) -> Result<Option<ChangesResponse>, Fault> {
         let map = peers.router().current_map()?;
-        let Some(keyspace) = keyspace_of(&map, &self.settings) else { return Ok(None) };
+        let Some(keyspace) = keyspace_of(&map, store.ring, &self.settings) else { return Ok(None) };
         let SearchedArc { start, end, after, .. } = *arc;
-        let shard = map.locate(Position(start)).id.0;
+        let shard = map.ring(store.ring).locate(Position(start)).id.0;
         let request = ChangesRequest {
             keyspace: keyspace.id.0,
             cursor: Some(ShardCursor { shard, start, end, after }),
