@@ -31,7 +31,7 @@ pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<()
         Backup::Ls(args) => list::run(&args, output).await,
         Backup::Show(args) => show::run(&args, output).await,
         Backup::Verify { source, all } => verify::run(&source, all, output).await,
-        Backup::Export(args) => export::run(&args, output).await,
+        Backup::Export(args) => export::run(&args, global, output).await,
         Backup::Changes(args) => changes::run(&args, output).await,
         Backup::Prune(args) => remove::prune(&args, output).await,
         Backup::Rm(args) => remove::remove(&args, output).await,

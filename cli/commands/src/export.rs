@@ -21,6 +21,7 @@ use crate::files::Replacement;
 use crate::import::record::Position;
 use crate::import::{PATIENCE, record};
 use crate::output::{Output, Progress, bytes, count_of};
+use crate::rings::{self, Abroad};
 use crate::state;
 
 /// Interval at which the file is synced and progress is saved.
@@ -204,6 +205,11 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     let initial = load_state(&export, &sink, format, &name, &prefix)?;
     let token = encoding::decode(Encoding::Hex, &initial.resume_token).map_err(Failure::failed)?;
     let client = target.client(global).await?;
+    let all = rings::list(&client).await?;
+    if let Some(ring) = rings::of_keyspace(&all, &name).filter(|_| all.len() > 1) {
+        let here = Abroad::new(export.accept_abroad, global);
+        here.check_command(&ring.name, &rings::regions(&ring.regions), output)?;
+    }
     let scan = client.keyspace(name).scan(..).prefix(prefix).resume(token);
     let scan = scan.timeout(global.timeout.unwrap_or(PATIENCE));
     let progress = output.progress();
@@ -401,6 +407,7 @@ mod tests {
         let (dir, output) = (tempfile::tempdir().unwrap(), Output::capturing(Format::Table));
         let (path, state_file) = (dir.path().join("all.tsv"), dir.path().join("state"));
         let export = Export {
+            accept_abroad: false,
             file: path.clone(),
             prefix: String::new(),
             format: None,

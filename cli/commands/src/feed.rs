@@ -2,6 +2,7 @@
 
 mod changes;
 mod failures;
+mod scope;
 mod queue;
 mod letters;
 mod subscription;
@@ -10,11 +11,17 @@ use crate::args::{Feed, Global};
 use crate::failure::Failure;
 use crate::output::Output;
 
+use scope::Scope;
+
 /// Runs a command of the change feed.
 pub async fn run(command: Feed, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
         Feed::Watch(watch) => changes::run(watch, global, output).await,
-        Feed::Subscription(command) => subscription::run(command, global, output).await,
-        Feed::Queue(command) => queue::run(command, global, output).await,
+        Feed::Subscription { command, ring } => {
+            subscription::run(command, &Scope::open(&ring, global).await?, output).await
+        }
+        Feed::Queue { command, ring } => {
+            queue::run(command, &Scope::open(&ring, global).await?, output).await
+        }
     }
 }

@@ -15,6 +15,7 @@ pub mod watch;
 mod prompt;
 pub mod settings;
 mod files;
+mod rings;
 pub mod survey;
 pub mod context;
 pub mod pinned;

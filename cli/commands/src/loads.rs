@@ -12,7 +12,7 @@ mod nodes;
 mod tests;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -74,6 +74,10 @@ const RATE_SHARES: u32 = 1 << 16;
 const REMEDY: &str = "A node needs the URL in its setting backup.read or backup.allow, and any key \
                       in backup.keys; the caller needs the admin role on the cluster";
 
+/// What helps if the nodes are allowed to load, and fail.
+const REMEDY_FOR_FAILURES: &str = "If they are overloaded, limit a restore with --rate; coracle \
+                                   doctor shows other causes";
+
 /// One unit of work.
 pub(crate) enum Load {
     /// The file that the request names.
@@ -96,6 +100,8 @@ pub(crate) struct Loader<'a> {
     local_turns: Semaphore,
     local_max: usize,
     note: &'a dyn Fn(&str),
+    /// The name of the ring whose nodes load; empty for `default`.
+    ring: &'a str,
     bytes_per_second: Option<u64>,
     rate_shares: Semaphore,
     /// The latest map, and when it was asked for.
@@ -110,7 +116,7 @@ pub(crate) struct Loader<'a> {
     /// See [`STALL_MIN`].
     stall: Cell<Duration>,
     /// The latest error of a node.
-    cause: RefCell<Option<String>>,
+    cause: RefCell<Option<(String, Setback)>>,
     noted: Arc<Noted>,
     /// The highest version of any load so far. Only a mutant reads it.
     version_max: Cell<u64>,
@@ -145,6 +151,7 @@ impl<'a> Loader<'a> {
             local_turns: Semaphore::new(local_max),
             local_max,
             note,
+            ring: "",
             bytes_per_second: None,
             rate_shares: Semaphore::new(RATE_SHARES as usize),
             map: Mutex::new(None),
@@ -162,6 +169,11 @@ impl<'a> Loader<'a> {
     /// Limits the bytes of keys and values that all loads together import in a second.
     pub(crate) fn with_rate(self, bytes_per_second: Option<u64>) -> Loader<'a> {
         Loader { bytes_per_second, ..self }
+    }
+
+    /// Uses the nodes of this ring, instead of those of `default`.
+    pub(crate) fn in_ring(self, ring: &'a str) -> Loader<'a> {
+        Loader { ring, ..self }
     }
 
     /// Leaves out the notes that other loaders of the same command have printed.
@@ -266,11 +278,7 @@ impl<'a> Loader<'a> {
         let response = self.local.load_file(&request, &map).await?;
         // Only now is it certain that the fault is not the file's.
         if !self.noted.command.swap(true, Ordering::Relaxed) {
-            let cause = self.cause.take().unwrap_or_else(|| "no node is active".to_owned());
-            (self.note)(&printable(&format!(
-                "this command loads the backup's files itself, which is slower, because the nodes \
-                 cannot: {cause}. {REMEDY}"
-            )));
+            (self.note)(&fallback_note(self.cause.take()));
         }
         Ok(response)
     }
@@ -331,7 +339,7 @@ impl<'a> Loader<'a> {
                 }
             }
             failures += u32::from(!is_waiting);
-            self.cause.replace(Some(error.to_string()));
+            self.cause.replace(Some((error.to_string(), setback)));
             if Mutant::RetryTakesNewVersion.enabled() && request.version != 0 {
                 request.version = self.version_max.get() + 1;
             }
@@ -389,7 +397,7 @@ impl<'a> Loader<'a> {
         let map = loop {
             match (self.local.cluster.map().await, &*known) {
                 (Ok((addresses, map)), _) => {
-                    self.nodes.borrow_mut().set_active(addresses);
+                    self.nodes.borrow_mut().set_active(inside(addresses, &map, self.ring));
                     break Arc::new(map);
                 }
                 (Err(_), Some((map, _))) => break map.clone(),
@@ -399,4 +407,29 @@ impl<'a> Loader<'a> {
         *known = Some((map.clone(), Instant::now()));
         Ok(map)
     }
+}
+
+/// Keeps the addresses of the nodes that may see a ring's records.
+fn inside(mut addresses: Vec<String>, map: &ShardMap, ring: &str) -> Vec<String> {
+    if map.has_rings() {
+        let nodes = map.ring_named(ring).into_iter().flat_map(|ring| ring.nodes());
+        // A node of another region may have the address of one that has left.
+        let active = nodes.filter(|node| node.state == v1::NodeState::Active);
+        let allowed: BTreeSet<&String> = active.map(|node| &node.address).collect();
+        addresses.retain(|address| allowed.contains(address));
+    }
+    addresses
+}
+
+/// Says why the command loads files itself, given the latest error of a node.
+fn fallback_note(cause: Option<(String, Setback)>) -> String {
+    let why = match cause {
+        Some((error, Setback::Unable)) => format!("{error}. {REMEDY}"),
+        Some((error, _)) => format!("{error}. {REMEDY_FOR_FAILURES}"),
+        None => "no node is active. See coracle node ls".to_owned(),
+    };
+    printable(&format!(
+        "this command loads the backup's files itself, which is slower, because the nodes cannot: \
+         {why}"
+    ))
 }

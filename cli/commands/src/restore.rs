@@ -1,7 +1,7 @@
 //! Implements `coracle restore`, which brings a backup's records into a cluster.
 //!
-//! `prepare` chooses the moment, checks its backup deltas and refuses what cannot work, and `run`
-//! records the restore as a job. The records then take one of two ways:
+//! `prepare` chooses the moment, checks its backup deltas and refuses what cannot work or would
+//! leave its `ring`, and `run` records the restore as a job. The records then take one of two ways:
 //!
 //! - `fill` has closed keyspaces filled by loads, first of the base and then of the changes from
 //!   `replay`. Their versions ascend, so they may arrive in any order, or twice.
@@ -20,6 +20,7 @@ mod pacer;
 mod stop;
 mod decide;
 mod position;
+mod ring;
 mod plan;
 mod subscriptions;
 mod files;
@@ -47,13 +48,14 @@ use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::prompt;
+use crate::rings::Abroad;
 use crate::world::Environment;
 
 use plan::{Mode, Options, Plan};
 
 /// Runs `coracle restore`. It handles Ctrl-C itself, in order to pause the job.
 pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<(), Failure> {
-    let options = options(&args)?;
+    let options = options(&args, global)?;
     let mut interrupt = pin!(Environment::current().interrupted());
     let preparing = async {
         let backup = source::locate(&args.source.location).await?;
@@ -80,7 +82,7 @@ pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<
     Ok(())
 }
 
-fn options(args: &RestoreArgs) -> Result<Options, Failure> {
+fn options(args: &RestoreArgs, global: &Global) -> Result<Options, Failure> {
     if let Some(name) = &args.new_name {
         check_keyspace_name(name).map_err(|error| Failure::usage(format!("--as: {error}")))?;
     }
@@ -94,6 +96,8 @@ fn options(args: &RestoreArgs) -> Result<Options, Failure> {
         source: args.source.clone(),
         keyspace: args.keyspace.clone(),
         new_name: args.new_name.clone(),
+        ring: args.ring.clone(),
+        abroad: Abroad::new(args.accept_abroad, global),
         prefix,
         arcs: args.arcs.clone(),
         mode: match (args.in_place, args.exact) {

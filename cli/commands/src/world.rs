@@ -174,6 +174,12 @@ pub(crate) fn client_builder() -> Builder {
     replaced.unwrap_or_else(|_| Client::builder())
 }
 
+/// Returns the region that `CORACLE_REGION` names. A simulated machine has none.
+pub(crate) fn region() -> Option<String> {
+    let is_real = WORLD.try_with(|_| ()).is_err();
+    std::env::var("CORACLE_REGION").ok().filter(|region| is_real && !region.is_empty())
+}
+
 /// Returns a random number, as for a fence or the id of an attempt.
 pub(crate) fn random_id() -> u64 {
     Environment::current().random()

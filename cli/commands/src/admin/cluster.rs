@@ -254,6 +254,9 @@ struct StatusView {
     /// Total over all shards.
     read_replicas: usize,
     keyspaces: usize,
+    /// Absent unless there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rings: Vec<String>,
     closed_keyspaces: Vec<String>,
     /// Absent for a primary.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -306,14 +309,13 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let mut notices = notices.unwrap_or_default();
     let returned = running_gone_nodes(&cluster.snapshot);
     notices.extend(returned.iter().cloned());
-    let ClusterState { map, nodes, .. } = cluster;
+    let ClusterState { map, nodes, snapshot } = cluster;
     let active: Option<Vec<ClusterOperation>> = list.map(|list| {
         list.operations.into_iter().filter(|operation| !operation.has_ended()).collect()
     });
     let now = now_ms();
     let groups = nodes.values().flat_map(|status| &status.groups);
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-    let learners = replicas.filter(|replica| !replica.voter).count();
     // Removed nodes do not count as missing.
     let members = map.nodes.iter().filter(|node| !node.state.has_left());
     let view = StatusView {
@@ -321,8 +323,9 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         nodes_answering: members.filter(|node| nodes.contains_key(&node.id)).count(),
         // The meta group holds no user keys.
         shards: map.shards.len().saturating_sub(1),
-        read_replicas: learners,
+        read_replicas: replicas.filter(|replica| !replica.voter).count(),
         keyspaces: map.keyspaces.len(),
+        rings: snapshot.map.as_ref().map(crate::rings::labels).unwrap_or_default(),
         state_bytes: groups.map(|group| group.state_bytes).sum(),
         log_bytes: nodes.values().map(|status| status.log_bytes).sum(),
         moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
@@ -415,6 +418,9 @@ fn status_text(view: &StatusView) -> String {
             bytes(view.log_bytes)
         ),
     ];
+    if !view.rings.is_empty() {
+        lines.insert(4, format!("rings      {}: see coracle ring ls", view.rings.join(", ")));
+    }
     if !view.regions.is_empty() {
         let regions: Vec<String> = view.regions.iter().map(RegionView::summary).collect();
         lines.insert(2, format!("regions    {}", regions.join(", ")));
@@ -516,6 +522,7 @@ mod tests {
             nodes_answering: 3,
             shards: 16,
             read_replicas: 0,
+            rings: Vec::new(),
             keyspaces: 1,
             closed_keyspaces: Vec::new(),
             role: None,

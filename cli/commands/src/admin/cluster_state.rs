@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Client, ClusterMap, NodeId, ShardId};
-use coracle_proto::v1;
+use coracle_proto::{rings, v1};
 use coracle_server_diagnosis::{ClaimAdvice, Problem, Snapshot};
 
 use super::client;
@@ -90,6 +90,17 @@ impl ClusterState {
         let status = leader(shard, &self.nodes).and_then(|node| self.snapshot.nodes.get(&node.0));
         let group = status.and_then(|it| it.groups.iter().find(|group| group.shard == shard.id.0));
         group.map(|group| group.members.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns the id of a shard's ring.
+    pub fn ring_of(&self, shard: ShardId) -> u64 {
+        self.snapshot.map.as_ref().map_or(rings::DEFAULT, |map| rings::of_shard(map, shard.0))
+    }
+
+    /// Returns the name of a shard's ring, if there are several.
+    pub fn ring_label(&self, shard: ShardId) -> Option<String> {
+        let map = self.snapshot.map.as_ref().filter(|map| rings::has_several(map))?;
+        Some(rings::name(map, self.ring_of(shard)).to_owned())
     }
 
     /// Queries the cluster that the global options select.

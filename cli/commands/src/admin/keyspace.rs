@@ -5,14 +5,14 @@ use std::time::Duration;
 use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace, OperationState};
 use coracle_client::topology::KeyspaceInfo;
 use coracle_client::{Admin, Client, EntityRule, Error};
-use coracle_proto::feed_keys::SUBSCRIPTIONS;
+use coracle_proto::feed_keys::{SUBSCRIPTIONS, name_in};
 use serde::Serialize;
 
 use crate::args::{Global, Keyspace, Switch};
 use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, exact_duration};
-use crate::prompt;
+use crate::{prompt, rings};
 
 use super::client;
 
@@ -23,6 +23,9 @@ struct KeyspaceView {
     name: String,
     entity: String,
     history_ms: u64,
+    /// For `ls` and `create`, if there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<String>,
     /// `open` or `closed`, for the commands that read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
@@ -33,6 +36,7 @@ struct KeyspaceView {
 
 const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::text("NAME", |keyspace| keyspace.name.clone()),
+    Column::text("RING", |it: &KeyspaceView| it.ring.clone().unwrap_or_default()).optional(),
     Column::text("ENTITY", |keyspace| keyspace.entity.clone()),
     Column::number("HISTORY", |keyspace| exact_duration(keyspace.history_ms)),
     Column::text("STATE", |keyspace| keyspace.state.unwrap_or("-").to_owned()),
@@ -62,35 +66,48 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let keyspaces = admin.keyspace_states().await;
             let keyspaces =
                 keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
-            let views: Vec<KeyspaceView> = keyspaces.into_iter().map(state_view).collect();
+            let has_rings = rings::list(&client).await?.len() > 1;
+            let with_ring = |it: KeyspaceState| KeyspaceView {
+                ring: has_rings.then(|| it.ring.clone()),
+                ..state_view(it)
+            };
+            let views: Vec<KeyspaceView> = keyspaces.into_iter().map(with_ring).collect();
             output.list("KeyspaceList", COLUMNS, &views)
         }
-        Keyspace::Create { name, entity, history, change_log, dry_run } => {
+        Keyspace::Create { name, entity, history, change_log, ring, dry_run } => {
             let new = NewKeyspace { name, entity_rule: entity, history, validate_only: dry_run };
-            let what = format!("create keyspace {:?}", new.name);
-            // Creating it again with the same settings succeeds and changes nothing.
-            let existing = admin.keyspaces().await;
-            let existing = existing.is_ok_and(|all| all.iter().any(|it| it.name == new.name));
-            let created = match change_log {
-                Switch::On => admin.create_keyspace(new).await.map(view),
-                Switch::Off => admin.create_keyspace_without_change_log(new).await.map(state_view),
-            };
-            let view = created.map_err(|error| create_failure(what, &error))?;
-            output.item("Keyspace", &view, || match dry_run {
-                _ if existing => {
-                    format!("keyspace {} already exists (entity {})", view.name, view.entity)
-                }
-                true => format!("keyspace {} can be created", view.name),
-                false => {
-                    let KeyspaceView { name, entity, .. } = &view;
-                    format!(
-                        "keyspace {name} created (entity {entity}). Next: coracle put K V -k \
-                         {name}"
-                    )
-                }
-            })
+            create(&client, new, change_log, ring.as_deref(), output).await
         }
     }
+}
+
+async fn create(
+    client: &Client,
+    new: NewKeyspace,
+    change_log: Switch,
+    ring: Option<&str>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (admin, all) = (client.admin(), rings::list(client).await?);
+    let ring = &rings::choose(&all, ring, "--ring NAME")?.name;
+    let (what, dry_run) = (format!("create keyspace {:?}", new.name), new.validate_only);
+    // Creating it again with the same settings succeeds and changes nothing.
+    let existing = rings::of_keyspace(&all, &new.name).is_some();
+    let created = admin.create_keyspace_in(ring, new, change_log == Switch::On).await;
+    let created = created.map_err(|error| create_failure(what, &error))?;
+    let view = if change_log == Switch::On { view(created.info) } else { state_view(created) };
+    let view = KeyspaceView { ring: (all.len() > 1).then(|| ring.clone()), ..view };
+    output.item("Keyspace", &view, || {
+        let KeyspaceView { name, entity, .. } = &view;
+        let ring = view.ring.as_ref().map(|ring| format!(", ring {ring}")).unwrap_or_default();
+        match dry_run {
+            _ if existing => format!("keyspace {name} already exists (entity {entity}{ring})"),
+            true => format!("keyspace {name} can be created"),
+            false => format!(
+                "keyspace {name} created (entity {entity}{ring}). Next: coracle put K V -k {name}"
+            ),
+        }
+    })
 }
 
 async fn set(
@@ -129,14 +146,16 @@ async fn delete(
     output: &Output,
 ) -> Result<(), Failure> {
     let admin = &client.admin();
-    let keyspaces = admin.keyspaces().await;
-    let keyspaces = keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
-    let exists = |name: &str| keyspaces.iter().any(|info| info.name == name);
-    let may_be_subscribed = exists(name) && exists(SUBSCRIPTIONS);
-    if may_be_subscribed && let Some(warning) = subscriptions_warning(client, name).await {
+    let states = admin.keyspace_states().await;
+    let states = states.map_err(|error| Failure::call("list the keyspaces", &error))?;
+    let exists = |name: &str| states.iter().any(|it| it.info.name == name);
+    let ring = states.iter().find(|it| it.info.name == name).map_or("", |it| it.ring.as_str());
+    let own = name_in(SUBSCRIPTIONS, ring);
+    let may_be_subscribed = exists(name) && exists(&own);
+    if may_be_subscribed && let Some(warning) = subscriptions_warning(client, name, &own).await {
         output.note(&warning);
     }
-    let Some(keyspace) = keyspaces.into_iter().find(|info| info.name == name) else {
+    let Some(keyspace) = states.into_iter().map(|it| it.info).find(|it| it.name == name) else {
         let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
         return Err(failure.next("coracle keyspace ls"));
     };
@@ -159,23 +178,26 @@ async fn delete(
     })
 }
 
-/// Names the subscriptions that end with a keyspace. The caller may lack the right to list them,
-/// which does not prevent the deletion.
-async fn subscriptions_warning(client: &Client, keyspace: &str) -> Option<String> {
-    let all = match client.subscriptions().await {
+/// Names the subscriptions that end with a keyspace. `own` is the keyspace of its ring's
+/// subscriptions. The caller may lack the right to list them, which does not prevent the deletion.
+async fn subscriptions_warning(client: &Client, keyspace: &str, own: &str) -> Option<String> {
+    let all = match client.keyspace(own).subscriptions().await {
         Ok(all) => all,
         Err(error) => {
             return Some(format!("cannot check whether {keyspace} has subscriptions: {error}"));
         }
     };
-    let ended = all.iter().filter(|it| keyspace == SUBSCRIPTIONS || it.keyspace == keyspace);
+    let ended = all.iter().filter(|it| keyspace == own || it.keyspace == keyspace);
     let names: Vec<String> = ended.map(|it| escape(it.name.as_bytes())).collect();
     if names.is_empty() {
         return None;
     }
-    let outlook = match keyspace {
-        SUBSCRIPTIONS => "",
-        _ => ". A new keyspace of this name does not resume them: coracle subscription rm NAME",
+    let flag = if own == SUBSCRIPTIONS { String::new() } else { format!(" -k {own}") };
+    let outlook = match keyspace == own {
+        true => String::new(),
+        false => format!(
+            ". A new keyspace of this name does not resume them: coracle subscription rm NAME{flag}"
+        ),
     };
     Some(format!("deleting {keyspace} ends these subscriptions: {}{outlook}", names.join(", ")))
 }
@@ -244,6 +266,7 @@ fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
         id: keyspace.id,
         name: keyspace.name,
         entity: entity_text(keyspace.entity_rule),
+        ring: None,
         state: None,
         change_log: None,
         history_ms: keyspace.history.as_millis() as u64,

@@ -25,6 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaView {
     shard: u64,
+    /// Absent unless there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<String>,
     replica: u64,
     node: u64,
     zone: String,
@@ -43,6 +46,7 @@ pub const COLUMNS: &[Column<ReplicaView>] = &[
         0 => "0 meta".to_owned(),
         shard => shard.to_string(),
     }),
+    Column::text("RING", |it: &ReplicaView| it.ring.clone().unwrap_or_default()).optional(),
     Column::number("REPLICA", |replica| replica.replica.to_string()),
     Column::text("NODE", |replica| format!("n{}", replica.node)),
     Column::text("ZONE", |replica| or_dash(replica.zone.clone())),
@@ -147,6 +151,7 @@ pub fn view(placed: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
     let (exists, role) = (reported.is_some(), reported.map_or("", |group| group.role.as_str()));
     ReplicaView {
         shard: placed.shard.0,
+        ring: cluster.ring_label(placed.shard),
         replica: placed.replica.0,
         node: placed.node.0,
         zone: cluster.map.node(placed.node).map(|node| node.zone.clone()).unwrap_or_default(),

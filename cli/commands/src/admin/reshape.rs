@@ -9,6 +9,7 @@ use crate::context::Target;
 use crate::data::keyspace_name;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, plural};
+use crate::rings;
 
 use super::{client, operation, rebalance};
 
@@ -106,7 +107,21 @@ async fn split_point(
             Failure::failed(format!("keyspace {keyspace} does not exist"))
                 .next("coracle keyspace ls")
         };
-        return position.map(SplitAt::Position).ok_or_else(unknown);
+        let position = position.ok_or_else(unknown)?;
+        // A shard of another ring may have this position too.
+        let all = rings::list(client).await?;
+        let of_shard = all.iter().find(|ring| ring.shards.contains(&args.shard));
+        if let Some((own, other)) = rings::of_keyspace(&all, &keyspace).zip(of_shard)
+            && own.id != other.id
+        {
+            let what = format!(
+                "keyspace {keyspace} is in ring {}, and shard {} in ring {}",
+                own.name, args.shard, other.name
+            );
+            let next = format!("coracle shard of KEY -k {keyspace} shows which shard holds it");
+            return Err(Failure::usage(what).next(next));
+        }
+        return Ok(SplitAt::Position(position));
     }
     Ok(match (args.at, args.by) {
         (Some(at), _) => SplitAt::Position(at),

@@ -26,6 +26,7 @@ pub(super) async fn read_primary(
     let location = LocationArgs { url, key_files, allow_unencrypted: false };
     let source = source::open(&SourceArgs { location, ..Default::default() }, output).await?;
     let manifest = source.base.manifest();
+    crate::rings::check_standby(manifest.ring.is_some())?;
     let markers = Successor::read_all(&*source.bucket, &source.name.series, &source.keys).await;
     let markers = markers.map_err(|error| source::failure("look for a successor", &error))?;
     if let Some(Successor { cluster_id, recovery: None }) = markers.last() {

@@ -2,6 +2,7 @@
 
 use coracle_client::topology::{self, Replica};
 use coracle_client::{ClusterMap, NodeId, ShardId};
+use coracle_proto::rings;
 use serde::Serialize;
 
 use crate::args::{Addressing, Global, Shard};
@@ -18,6 +19,9 @@ use super::{client, operation, rebalance, replica, reshape};
 #[serde(rename_all = "camelCase")]
 struct ShardView {
     id: u64,
+    /// Absent unless there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<String>,
     /// Start of the shard's arc, as 16 hex digits.
     start: String,
     /// Exclusive end of the arc. 0 means the end of the ring.
@@ -54,6 +58,7 @@ const COLUMNS: &[Column<ShardView>] = &[
         true => format!("{} meta", shard.id),
         false => shard.id.to_string(),
     }),
+    Column::text("RING", |shard: &ShardView| shard.ring.clone().unwrap_or_default()).optional(),
     Column::text("FROM", |shard| if shard.is_meta { "-".to_owned() } else { shard.start.clone() }),
     Column::text("LEADER", |shard| {
         shard.leader.map_or_else(|| "none".to_owned(), |node| format!("n{node}"))
@@ -144,7 +149,7 @@ async fn show(shard: ShardId, global: &Global, output: &Output) -> Result<(), Fa
         let leader = view.shard.leader.map_or_else(|| "none".to_owned(), |node| format!("n{node}"));
         let arc = match view.shard.is_meta {
             true => "the meta group, no arc".to_owned(),
-            false => format!("{start} up to {end}"),
+            false => format!("{start} up to {end}{}", of_ring(view.shard.ring.as_deref())),
         };
         let joint = if *joint { ", joint configuration" } else { "" };
         format!(
@@ -166,6 +171,9 @@ struct KeyView {
     /// The entity's ring position, as 16 hex digits.
     position: String,
     shard: u64,
+    /// Absent unless there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<String>,
     leader: Option<u64>,
     voters: Vec<u64>,
     learners: Vec<u64>,
@@ -192,7 +200,9 @@ async fn locate_key(
         return Err(Failure::failed(what).next("coracle keyspace ls"));
     };
     let entity = info.entity_rule.entity(&key);
-    let shard = shard_at(&cluster.map, position).map(|shard| shard.id.0);
+    let mut keyspaces = cluster.snapshot.map.iter().flat_map(|map| &map.keyspaces);
+    let ring = keyspaces.find(|it| it.id == info.id).map_or(rings::DEFAULT, |it| it.ring);
+    let shard = shard_at(&map_of_ring(&cluster, ring), position).map(|shard| shard.id.0);
     let shard = views(&cluster).into_iter().find(|view| Some(view.id) == shard);
     let shard = shard.ok_or_else(|| {
         Failure::failed("the shard map has no shard for this key").next("coracle shard ls")
@@ -203,6 +213,7 @@ async fn locate_key(
         entity: Text::of(entity),
         position: format!("{position:016x}"),
         shard: shard.id,
+        ring: shard.ring,
         leader: shard.leader,
         voters: shard.voters,
         learners: shard.learners,
@@ -210,7 +221,18 @@ async fn locate_key(
     output.item("KeyShard", &view, || location_text(&view, &key, entity))
 }
 
-/// Returns the shard whose arc contains `position`. The meta group has no arc.
+/// Returns the map without the shards of other rings, whose arcs overlap those of this one.
+fn map_of_ring(cluster: &ClusterState, ring: u64) -> ClusterMap {
+    let mut map = cluster.map.clone();
+    map.shards.retain(|shard| cluster.ring_of(shard.id) == ring);
+    map
+}
+
+fn of_ring(ring: Option<&str>) -> String {
+    ring.map(|ring| format!(" of ring {ring}")).unwrap_or_default()
+}
+
+/// Returns the shard whose arc contains `position` in a map of one ring. The meta group has no arc.
 fn shard_at(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
     let contains = |shard: &&topology::Shard| {
         let is_before_end = shard.end == 0 || position < shard.end;
@@ -231,9 +253,10 @@ fn location_text(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
         false => format!("\nall keys of entity \"{}\" are on this shard", escape(entity)),
     };
     format!(
-        "shard {shard} holds \"{}\" of keyspace {keyspace}, at position {position}\n\
+        "shard {shard} holds \"{}\" of keyspace {keyspace}, at position {position}{}\n\
          leader {leader}, voters {}{learners}{entity_note}",
         escape(key),
+        of_ring(view.ring.as_deref()),
         names(&view.voters)
     )
 }
@@ -248,11 +271,21 @@ struct RingView {
 async fn ring(width: Option<usize>, global: &Global, output: &Output) -> Result<(), Failure> {
     let cluster = ClusterState::of(global).await?;
     let view = RingView { map_epoch: cluster.map.epoch, shards: views(&cluster) };
-    output.item("ShardRing", &view, || {
-        let (leaders, reachable) = (cluster.leaders(), cluster.nodes.keys().copied().collect());
-        let ring = RingDiagram { map: &cluster.map, leaders: &leaders, reachable: &reachable };
-        draw(&ring, width.unwrap_or_else(|| output.width()))
-    })
+    output.item("ShardRing", &view, || diagrams(&cluster, width.unwrap_or_else(|| output.width())))
+}
+
+/// Draws each ring.
+fn diagrams(cluster: &ClusterState, width: usize) -> String {
+    let reachable = cluster.nodes.keys().copied().collect();
+    let diagram = |ring: u64| {
+        let (map, mut leaders) = (map_of_ring(cluster, ring), cluster.leaders());
+        leaders.retain(|shard, _| map.shard(*shard).is_some());
+        let title = map.shards.last().and_then(|shard| cluster.ring_label(shard.id));
+        let title = title.map(|name| format!("ring {name}\n\n")).unwrap_or_default();
+        title + &draw(&RingDiagram { map: &map, leaders: &leaders, reachable: &reachable }, width)
+    };
+    let ids = cluster.snapshot.map.iter().flat_map(rings::ids);
+    ids.map(diagram).collect::<Vec<_>>().join("\n\n")
 }
 
 #[derive(Serialize)]
@@ -340,6 +373,7 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
         let is_live = |node: &&u64| cluster.nodes.contains_key(&NodeId(**node));
         ShardView {
             id: shard.id.0,
+            ring: cluster.ring_label(shard.id),
             start: format!("{:016x}", shard.start),
             end: format!("{:016x}", shard.end),
             epoch: shard.epoch,
@@ -420,6 +454,7 @@ mod tests {
     #[test]
     fn key_location_shows_the_entity() {
         let mut view = KeyView {
+            ring: None,
             key: Text::of(b"7/a"),
             keyspace: "orders".to_owned(),
             entity: Text::of(b"7/"),
@@ -437,5 +472,19 @@ mod tests {
         (view.leader, view.learners) = (None, Vec::new());
         let text = location_text(&view, b"7/\x1b", b"7/\x1b");
         assert!(text.contains("\"7/\\x1b\"") && text.ends_with("leader none, voters n1 n2 n3"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_ring_has_its_own_shard_at_a_position() {
+        let fake = crate::rings::tests::two_rings();
+        let cluster = ClusterState::fetch(&fake.client().await).await.unwrap();
+        let wire = cluster.snapshot.map.as_ref().unwrap();
+        for name in ["default", "us"] {
+            let map = map_of_ring(&cluster, rings::find(wire, name).unwrap());
+            let shard = shard_at(&map, 7).unwrap();
+            assert_eq!(cluster.ring_label(shard.id).as_deref(), Some(name));
+            assert!(diagrams(&cluster, 80).contains(&format!("ring {name}\n")));
+        }
+        assert!(render(COLUMNS, &views(&cluster), false, true).contains("RING"));
     }
 }

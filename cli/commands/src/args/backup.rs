@@ -111,6 +111,9 @@ pub struct CreateBackup {
     /// Bucket or folder of a new backup: s3://bucket/prefix, gs://…, az://… or a path
     #[arg(long, value_name = "URL")]
     pub to: Option<String>,
+    /// Ring whose keyspaces a new backup copies; needed if there are several
+    #[arg(long, value_name = "NAME")]
+    pub ring: Option<String>,
     /// Make a new base at this interval
     #[arg(long, value_name = "TIME", value_parser = parse_positive)]
     pub every: Option<Duration>,
@@ -167,6 +170,9 @@ pub struct ExportBackup {
     /// File format (default: from the file name, otherwise ndjson)
     #[arg(long)]
     pub format: Option<ExportFormat>,
+    /// Write the records of a ring although this machine is outside its regions
+    #[arg(long)]
+    pub accept_abroad: bool,
 }
 
 /// See [`Backup::Prune`].

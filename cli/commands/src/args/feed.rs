@@ -23,11 +23,31 @@ pub enum Feed {
         keyspace's history does not reach back that far.")]
     Watch(Watch),
     /// Manage consumer groups, whose members share a keyspace's changes
-    #[command(subcommand)]
-    Subscription(Subscription),
+    Subscription {
+        /// The action.
+        #[command(subcommand)]
+        command: Subscription,
+        /// The ring of the subscriptions.
+        #[command(flatten)]
+        ring: RingOf,
+    },
     /// Manage work queues and their dead tasks
-    #[command(subcommand)]
-    Queue(Queue),
+    Queue {
+        /// The action.
+        #[command(subcommand)]
+        command: Queue,
+        /// The ring of the queues.
+        #[command(flatten)]
+        ring: RingOf,
+    },
+}
+
+/// The keyspace that selects a ring's queues and subscriptions.
+#[derive(Debug, Args)]
+pub struct RingOf {
+    /// With several rings: use the ring of this keyspace
+    #[arg(short, long, global = true, value_name = "NAME")]
+    pub keyspace: Option<String>,
 }
 
 /// See [`Feed::Watch`].

@@ -147,6 +147,9 @@ pub struct Export {
     /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE")]
     pub resume: Option<PathBuf>,
+    /// Write the records of a ring although this machine is outside its regions
+    #[arg(long)]
+    pub accept_abroad: bool,
     /// Keyspace and prefix encoding.
     #[command(flatten)]
     pub addressing: Addressing,

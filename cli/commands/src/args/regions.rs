@@ -2,13 +2,40 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use coracle_client::admin::{Layout, Survive};
-use coracle_proto::layout::DEFAULT_RING;
 
 /// See [`Command::Ring`](super::Command::Ring).
 #[derive(Debug, Subcommand)]
 pub enum Ring {
     /// Show the layout, its leaders at home, and what it survives now
+    #[command(after_help = "With several rings, it also shows each one's keyspaces, its backups, \
+        and the regions that hold\nits data now. A ? marks a region whose silent node may still \
+        have files of the ring.")]
     Ls,
+    /// Create a ring: shards whose keyspaces stay in regions of their own
+    #[command(
+        mut_arg("regions", |arg| arg.required(true)),
+        after_help = "Examples:\n  \
+         coracle ring create us --regions iad --survive zone\n  \
+         coracle ring create shared --regions fra --read-replicas iad=1\n\nShows the plan \
+         first, and asks if there are warnings. Waits until the new shards have leaders.\nSee \
+         docs/regions.md"
+    )]
+    Create {
+        /// Ring name: a to z, 0 to 9, _ and -
+        name: String,
+        /// Its layout.
+        #[command(flatten)]
+        layout: LayoutArgs,
+        /// Number of shards (default: by the number of its nodes)
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        shards: Option<u32>,
+        /// Only show the plan
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Set the regions of replicas and leaders
     #[command(after_help = "Examples:\n  \
          coracle ring set --regions fra,ams,lon --survive region\n  \
@@ -16,9 +43,9 @@ pub enum Ring {
          coracle ring set --read-replicas sfo=1 --dry-run\n\nOptions that are not given \
          keep their value. Shows the plan first, and asks before it copies data.")]
     Set {
-        /// The ring. There is only one.
-        #[arg(default_value = DEFAULT_RING, hide = true)]
-        ring: String,
+        /// The ring; needed if there are several
+        #[arg(value_name = "NAME")]
+        ring: Option<String>,
         /// The changes.
         #[command(flatten)]
         layout: LayoutArgs,
@@ -28,6 +55,14 @@ pub enum Ring {
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+    },
+    /// Remove a ring that has no keyspaces and no backups
+    Rm {
+        /// Ring name
+        name: String,
+        /// Validate without changing anything
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 

@@ -33,6 +33,9 @@ pub struct RestoreArgs {
     /// Restore it under this name
     #[arg(long = "as", value_name = "NAME", conflicts_with = "all")]
     pub new_name: Option<String>,
+    /// Fill this ring (default: the one that was backed up)
+    #[arg(long, value_name = "NAME")]
+    pub ring: Option<String>,
     /// Only keys with this prefix
     #[arg(long)]
     pub prefix: Option<String>,
@@ -64,6 +67,9 @@ pub struct RestoreArgs {
     #[arg(long = "arc", value_name = "START-END", value_delimiter = ',', value_parser = parse_arc)]
     #[arg(requires = "in_place", conflicts_with_all = ["exact", "new_name"])]
     pub arcs: Vec<Arc>,
+    /// Restore a ring although this machine, or the ring here, is outside its regions
+    #[arg(long)]
+    pub accept_abroad: bool,
     /// Count what would change and show a few keys, without changing anything
     #[arg(long)]
     pub dry_run: bool,

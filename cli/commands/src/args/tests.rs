@@ -87,11 +87,30 @@ fn hidden_spellings_work_but_are_not_shown() {
 
 #[test]
 fn the_ring_need_not_be_named() {
-    for line in ["ring set --regions a", "ring set default --regions a"] {
+    for (line, name) in [("ring set --regions a", None), ("ring set us --regions a", Some("us"))] {
         let Command::Ring(Ring::Set { ring, .. }) = parse_line(line).unwrap().command else {
             panic!()
         };
-        assert_eq!(ring, "default", "{line}");
+        assert_eq!(ring.as_deref(), name, "{line}");
+    }
+}
+
+#[test]
+fn a_new_ring_needs_regions() {
+    assert!(parse_line("ring create us --regions iad --shards 2").is_ok());
+    assert!(parse_line("ring create us --read-replicas iad=1").is_err());
+}
+
+#[test]
+fn queues_and_subscriptions_take_a_keyspace_anywhere() {
+    for line in ["queue -k a ls", "queue push q x -k a", "subscription create s -k a"] {
+        let keyspace = match parse_line(line).unwrap().command {
+            Command::Feed(Feed::Queue { ring, .. } | Feed::Subscription { ring, .. }) => {
+                ring.keyspace
+            }
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(keyspace.as_deref(), Some("a"), "{line}");
     }
 }
 

@@ -2,7 +2,8 @@
 //! the base that this starts.
 
 use coracle_backup::{BucketUrl, Keys};
-use coracle_client::admin::{Backup, BackupSettings, Job};
+use coracle_client::admin::{Backup, BackupSettings, Job, RingInfo};
+use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::{causes, v1};
 use serde::Serialize;
 
@@ -14,6 +15,7 @@ use crate::args::{CreateBackup, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
 use crate::quote::{printable, shell_word};
+use crate::rings;
 
 use super::alive;
 use super::source::parse_url;
@@ -44,7 +46,10 @@ pub(super) async fn run(
     // The request replaces all settings, so it must not be sent without the present ones.
     let before = find().await.map_err(|error| Failure::call("list the backups", &error))?;
     let before = before.map(|backup| backup.settings);
-    let settings = settings(&args, to.as_ref(), before.as_ref())?;
+    let mut settings = settings(&args, to.as_ref(), before.as_ref())?;
+    if before.is_none() || args.ring.is_some() {
+        settings.ring = ring(&rings::list(&client).await?, args.ring.as_deref())?;
+    }
     let begins_series = before.as_ref().is_none_or(|it| settings.continuous && !it.continuous);
     if begins_series && !args.accept_alive {
         check_unused(&settings, output).await?;
@@ -133,6 +138,12 @@ fn settings(
         settings.without.clone_from(&args.without);
     }
     Ok(settings)
+}
+
+/// Returns the ring to record, which is empty for `default`. The controller refuses to change it.
+fn ring(all: &[RingInfo], name: Option<&str>) -> Result<String, Failure> {
+    let name = &rings::choose(all, name, "--ring NAME")?.name;
+    Ok(if name == DEFAULT_RING { String::new() } else { name.clone() })
 }
 
 /// Returns the old and the new settings, if the command changed an existing backup.

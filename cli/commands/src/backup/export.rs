@@ -16,13 +16,14 @@ use coracle_proto::v1;
 use serde::Serialize;
 
 use crate::admin::progress::now_ms;
-use crate::args::{Addressing, ExportBackup, RecordFormat};
+use crate::args::{Addressing, ExportBackup, Global, RecordFormat};
 use crate::data::decode;
 use crate::export::{Sink, choose_format};
 use crate::failure::Failure;
 use crate::import::record;
 use crate::output::{Output, bytes, count, count_of};
 use crate::quote::printable;
+use crate::rings::Abroad;
 
 use super::merge::{deletion_warning, last_changes};
 use super::moment;
@@ -55,7 +56,11 @@ struct Writer<'a> {
 }
 
 /// Runs `coracle backup export`.
-pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &ExportBackup,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
     let format = choose_format(&args.file, args.format, output);
     let addressing = Addressing { keyspace: None, encoding: args.encoding };
     let prefix = decode(&addressing, "--prefix", &args.prefix)?;
@@ -69,6 +74,9 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let moment = Moment::of(&backup, &name, base).select(args.source.wanted()).await;
     let moment = moment.map_err(|error| failure("read the deltas", &error))?;
     moment::check(&moment, &args.source, output)?;
+    if let Some(ring) = &moment.manifest().ring {
+        Abroad::new(args.accept_abroad, global).check_command(&ring.name, &ring.regions, output)?;
+    }
     moment::check_not_deleted(&moment, &backup, &args.keyspace).await?;
     let keyspace = find_keyspace(moment.manifest(), &args.keyspace)?;
     let erasures = moment.erasures(&backup).await;

@@ -3,7 +3,7 @@
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::location::Location;
-use coracle_backup::manifest::Manifest;
+use coracle_backup::manifest::{Manifest, RingEntry};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
@@ -76,6 +76,9 @@ pub(super) struct BaseView {
     /// Absent unless the manifest was read.
     #[serde(flatten)]
     pub(super) totals: Option<Totals>,
+    /// Absent unless the manifest was read, and the cluster had several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<RingEntry>,
     key_id: Option<String>,
     /// Why the manifest is unreadable.
     error: Option<String>,
@@ -97,6 +100,7 @@ const COLUMNS: &[Column<BaseView>] = &[
         true => "stale".to_owned(),
         false => base.state.to_owned(),
     }),
+    Column::text("RING", |it: &BaseView| it.ring.clone().unwrap_or_default().name).optional(),
     Column::number("RECORDS", |base| base.total(|totals| count(totals.records))),
     Column::number("STORED", |base| base.total(|totals| bytes(totals.stored_bytes))),
     Column::text("KEY", |base| base.key_id.clone().unwrap_or_else(|| "-".to_owned())),
@@ -140,6 +144,7 @@ async fn view(location: &Location, name: &BaseName) -> Result<BaseView, Failure>
         state,
         stale: location.is_stale(name),
         totals: None,
+        ring: None,
         key_id: None,
         error: None,
         deltas: None,
@@ -148,9 +153,12 @@ async fn view(location: &Location, name: &BaseName) -> Result<BaseView, Failure>
         return Ok(view);
     }
     Ok(match location.base(name).await {
-        Ok(base) => {
-            BaseView { totals: Some(Totals::of(base.manifest())), key_id: base.key_id(), ..view }
-        }
+        Ok(base) => BaseView {
+            totals: Some(Totals::of(base.manifest())),
+            ring: base.manifest().ring.clone(),
+            key_id: base.key_id(),
+            ..view
+        },
         Err(Error::NoKey { key_id, .. }) => BaseView { key_id: Some(key_id), ..view },
         Err(error @ Error::Unavailable { .. }) => return Err(failure("list the backup", &error)),
         Err(error) => BaseView { state: "unreadable", error: Some(error.to_string()), ..view },

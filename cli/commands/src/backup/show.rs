@@ -1,7 +1,8 @@
 //! Implements `coracle backup show`: prints a base's manifest, and the commands that restore it.
 
-use coracle_backup::manifest::Manifest;
+use coracle_backup::manifest::{Manifest, RingEntry};
 use coracle_client::EntityRule;
+use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::limits::SHARDS_MAX;
 use coracle_proto::v1;
 use serde::Serialize;
@@ -14,6 +15,7 @@ use crate::output::{
     Column, Output, bytes, count, count_of, date, exact_duration, render, timestamp,
 };
 use crate::quote::{printable, shell_word};
+use crate::rings;
 
 use super::list::{NameView, Totals};
 use super::source::{self, Source};
@@ -30,6 +32,9 @@ pub(super) struct BaseView {
     completed_at_ms: u64,
     /// The release that wrote the base.
     program: String,
+    /// Absent unless the cluster had several. The next three numbers are then the ring's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<RingEntry>,
     nodes: u32,
     shards: usize,
     replicas: u32,
@@ -41,6 +46,7 @@ pub(super) struct BaseView {
     without: Vec<String>,
     grants: Vec<GrantView>,
     erasures: Vec<ErasureView>,
+    /// Creates the cluster, or a ring other than `default`.
     init_command: String,
     restore_command: String,
 }
@@ -115,6 +121,7 @@ impl BaseView {
             name: NameView::of(&source.name),
             completed_at_ms: manifest.completed_at_ms,
             program: manifest.program.clone(),
+            ring: manifest.ring.clone(),
             nodes: manifest.nodes,
             shards: manifest.arcs.len(),
             replicas: manifest.replicas,
@@ -124,13 +131,7 @@ impl BaseView {
             without: manifest.without.clone(),
             grants: manifest.grants.iter().map(grant_view).collect(),
             erasures,
-            init_command: format!(
-                "coracle init --nodes {}{} --voters {} --closed --continues {}",
-                manifest.nodes,
-                shards_flag(manifest.arcs.len()),
-                manifest.replicas,
-                shell_word(&manifest.cluster_id)
-            ),
+            init_command: init_command(manifest),
             restore_command: format!("coracle restore {} --all{with_grants}", source.words(args)),
         }
     }
@@ -151,12 +152,14 @@ impl BaseView {
                 ),
             });
         }
+        let is_ring = self.ring.as_ref().is_some_and(|ring| ring.name != DEFAULT_RING);
+        let whole = if is_ring { "ring" } else { "cluster" };
         sections.push(format!(
-            "With --shards {}, a new cluster keeps that number. Without, it follows the nodes.",
+            "With --shards {}, a new {whole} keeps that number. Without, it follows the nodes.",
             self.shards
         ));
         sections.push(format!(
-            "To replace a lost cluster, start empty nodes, then:\n  {}\n  {}",
+            "To replace a lost {whole}, start empty nodes, then:\n  {}\n  {}",
             self.init_command, self.restore_command
         ));
         sections.join("\n")
@@ -188,11 +191,28 @@ impl BaseView {
             ),
             format!("key        {}", self.key_id.as_deref().unwrap_or("none: not encrypted")),
         ];
+        if let Some(RingEntry { name, regions }) = &self.ring {
+            lines.insert(3, format!("ring       {name}, in {}", regions.join(", ")));
+        }
         if !self.without.is_empty() {
             lines.push(format!("without    {}", self.without.join(", ")));
         }
         lines.iter().map(|line| printable(line) + "\n").collect()
     }
+}
+
+/// Formats the command that creates an empty cluster or ring like the base's.
+fn init_command(manifest: &Manifest) -> String {
+    let shape = format!("{} --voters {}", shards_flag(manifest.arcs.len()), manifest.replicas);
+    let layout = match &manifest.ring {
+        Some(ring) if ring.name != DEFAULT_RING => {
+            return rings::create_command(&ring.name, &ring.regions) + &shape;
+        }
+        Some(ring) => rings::layout_flags(&ring.regions),
+        None => String::new(),
+    };
+    let (nodes, id) = (manifest.nodes, shell_word(&manifest.cluster_id));
+    format!("coracle init --nodes {nodes}{layout}{shape} --closed --continues {id}")
 }
 
 /// Returns the flag that gives a new cluster the old one's shards. It is empty for a number that

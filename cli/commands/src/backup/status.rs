@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_client::admin::{Backup, BackupSettings, DeltaStatus, Job, OperationState};
+use coracle_proto::layout::DEFAULT_RING;
 use serde::Serialize;
 
 use crate::admin::operation::{OperationView, job_view};
@@ -24,6 +25,9 @@ pub(super) struct SettingsView {
     name: String,
     /// Including the name, as the commands that need no cluster take it.
     url: String,
+    /// Absent for `default`, unless a list has a backup of another ring.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    ring: String,
     every_ms: Option<u64>,
     keep_ms: Option<u64>,
     keep_monthly: u32,
@@ -49,6 +53,7 @@ impl SettingsView {
         SettingsView {
             name: settings.name.clone(),
             url: backup.url(),
+            ring: settings.ring.clone(),
             every_ms: settings.every.map(millis),
             keep_ms: settings.keep.map(millis),
             keep_monthly: settings.keep_monthly,
@@ -168,6 +173,7 @@ impl BackupView {
 
 const COLUMNS: &[Column<BackupView>] = &[
     Column::text("NAME", |it| it.settings.name.clone()),
+    Column::text("RING", |it: &BackupView| it.settings.ring.clone()).optional(),
     Column::text("STATE", |it| it.state.to_owned()),
     Column::text("BASE", |it| it.base_cell(|base| it.relative(base.ended_ms))),
     Column::number("RECORDS", |it| it.base_cell(|base| count(base.records_done))),
@@ -197,7 +203,11 @@ pub(super) async fn run(
         }
     }
     let now = now_ms();
-    let views: Vec<BackupView> = backups.iter().map(|it| BackupView::of(it, now)).collect();
+    let mut views: Vec<BackupView> = backups.iter().map(|it| BackupView::of(it, now)).collect();
+    if views.iter().any(|it| !it.settings.ring.is_empty()) {
+        let of_default = views.iter_mut().filter(|it| it.settings.ring.is_empty());
+        of_default.for_each(|it| it.settings.ring = DEFAULT_RING.to_owned());
+    }
     output.list("BackupList", COLUMNS, &views)?;
     output.flush()?;
     if backups.is_empty() {

@@ -1,11 +1,11 @@
 //! Implements `coracle subscription dead` and `coracle subscription redeliver`.
 
-use coracle_client::Client;
 use coracle_client::subscription::DeadLetter;
 use serde::Serialize;
 
 use super::failures;
 use super::queue::cell;
+use super::scope::Scope;
 use crate::args::Encoding;
 use crate::encoding::Text;
 use crate::failure::Failure;
@@ -45,14 +45,14 @@ const COLUMNS: &[Column<LetterView>] = &[
 
 /// Lists a subscription's dead letters.
 pub(super) async fn list(
-    client: &Client,
+    scope: &Scope,
     name: &str,
     limit: u16,
     encoding: Option<Encoding>,
     output: &Output,
 ) -> Result<(), Failure> {
     let what = || format!("list the dead letters of {name:?}");
-    let subscription = client.subscribe(name);
+    let subscription = scope.handle().subscribe(name);
     let letters = subscription.dead_letters(usize::from(limit)).await;
     let letters = letters.map_err(|error| failures::call(what(), &error))?;
     if letters.is_empty() {
@@ -64,16 +64,22 @@ pub(super) async fn list(
 }
 
 /// Asks the members to deliver the dead letters once more.
-pub(super) async fn redeliver(client: &Client, name: &str, output: &Output) -> Result<(), Failure> {
+pub(super) async fn redeliver(scope: &Scope, name: &str, output: &Output) -> Result<(), Failure> {
     let what = || format!("redeliver the dead letters of {name:?}");
-    let queue = client.queue(format!("{name}-failed")).info().await;
+    let queue = scope.handle().queue(format!("{name}-failed")).info().await;
     let letters = queue.map_err(|error| failures::call(what(), &error))?.due;
-    client.subscribe(name).redeliver().await.map_err(|error| failures::change(what(), &error))?;
+    scope
+        .handle()
+        .subscribe(name)
+        .redeliver()
+        .await
+        .map_err(|error| failures::change(what(), &error))?;
     output.item("Redelivery", &RedeliveryView { name, letters }, || {
         format!(
-            "the members of {name} will deliver {} once more; coracle subscription dead {name} \
+            "the members of {name} will deliver {} once more; coracle subscription dead {name}{} \
              lists what is left",
-            count_of(letters, "dead letter")
+            count_of(letters, "dead letter"),
+            scope.flag()
         )
     })
 }

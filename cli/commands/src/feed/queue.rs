@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use coracle_client::Client;
 use coracle_client::queue::{DeadTask, QueueInfo, TaskId, WaitingTask};
 use serde::Serialize;
 
 use super::failures;
-use crate::admin::client;
-use crate::args::{Encoding, Global, ListTasks, Queue};
+use super::scope::Scope;
+use crate::args::{Encoding, ListTasks, Queue};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, count, count_of, timestamp};
@@ -73,30 +72,31 @@ const DEAD_COLUMNS: &[Column<TaskView>] = &[
 ];
 
 /// Runs a `queue` subcommand.
-pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Result<(), Failure> {
-    let (_, client) = client(global).await?;
+pub(super) async fn run(command: Queue, scope: &Scope, output: &Output) -> Result<(), Failure> {
+    let handle = scope.handle();
     match command {
         Queue::Create { name } => {
-            let (queue, what) = (client.queue(name.as_str()), format!("create queue {name:?}"));
+            let (queue, what) = (handle.queue(name.as_str()), format!("create queue {name:?}"));
             queue.create().await.map_err(|error| failures::change(what, &error))?;
             let created = info(&queue, &name).await?;
             output.item("Queue", &created, || format!("queue {name} is ready"))
         }
         Queue::Ls => {
-            let listed = failures::list("queues", client.queues().await)?;
+            let listed = failures::list("queues", handle.queues().await)?;
+            scope.note_ring("queues", output);
             output.list("QueueList", COLUMNS, &listed)
         }
         Queue::Push { name, body, delay, encoding } => {
             let body = encoding::decode(encoding.unwrap_or(Encoding::Utf8), &body);
             let body = body.map_err(|error| Failure::usage(format!("BODY: {error}")))?;
-            let queue = client.queue(name.as_str());
+            let queue = handle.queue(name.as_str());
             let id = queue.push_after(body, delay.unwrap_or(Duration::ZERO)).await;
             let id = id.map_err(|error| failures::change(format!("push to {name:?}"), &error))?;
             let view = PushView { queue: &name, id: id.to_string() };
             output.item("QueuePush", &view, || id.to_string())
         }
         Queue::Peek(ListTasks { name, limit, encoding }) => {
-            let tasks = client.queue(name.as_str()).peek(usize::from(limit)).await;
+            let tasks = handle.queue(name.as_str()).peek(usize::from(limit)).await;
             let what = format!("list the tasks of {name:?}");
             let tasks = tasks.map_err(|error| failures::call(what, &error))?;
             let views: Vec<TaskView> =
@@ -104,15 +104,15 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
             output.list("TaskList", WAITING_COLUMNS, &views)
         }
         Queue::Dead(ListTasks { name, limit, encoding }) => {
-            point_to_letters(&name, "dead", output);
-            let tasks = dead(&client.queue(name.as_str()), &name, usize::from(limit)).await?;
+            point_to_letters(scope, &name, "dead", output);
+            let tasks = dead(&handle.queue(name.as_str()), &name, usize::from(limit)).await?;
             let views: Vec<TaskView> =
                 tasks.iter().map(|task| TaskView::of_dead(task, encoding)).collect();
             output.list("DeadTaskList", DEAD_COLUMNS, &views)
         }
         Queue::Retry { name, ids, all } => {
-            point_to_letters(&name, "redeliver", output);
-            let queue = client.queue(name.as_str());
+            point_to_letters(scope, &name, "redeliver", output);
+            let queue = handle.queue(name.as_str());
             let (retried, unknown) = match all {
                 true => (retry_all(&queue, &name).await?, Vec::new()),
                 false => retry(&queue, &ids).await?,
@@ -120,22 +120,22 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
             let view = RetryView { queue: &name, retried };
             output
                 .item("QueueRetry", &view, || format!("{} retried", count_of(retried, "task")))?;
-            check_known(&name, &unknown)
+            check_known(scope, &name, &unknown)
         }
-        Queue::Discard { name, ids, all: false, .. } => discard(&client, &name, &ids, output).await,
-        Queue::Discard { name, yes, .. } => purge(&client, &name, true, yes, output).await,
-        Queue::Purge { name, yes } => purge(&client, &name, false, yes, output).await,
-        Queue::Rm { name, yes } => remove(&client, &name, yes, output).await,
+        Queue::Discard { name, ids, all: false, .. } => discard(scope, &name, &ids, output).await,
+        Queue::Discard { name, yes, .. } => purge(scope, &name, true, yes, output).await,
+        Queue::Purge { name, yes } => purge(scope, &name, false, yes, output).await,
+        Queue::Rm { name, yes } => remove(scope, &name, yes, output).await,
     }
 }
 
 async fn discard(
-    client: &Client,
+    scope: &Scope,
     name: &str,
     ids: &[TaskId],
     output: &Output,
 ) -> Result<(), Failure> {
-    let (queue, mut unknown) = (client.queue(name), Vec::new());
+    let (queue, mut unknown) = (scope.handle().queue(name), Vec::new());
     for id in ids {
         let was_dead = queue.discard_dead(*id).await;
         if !was_dead.map_err(|error| failures::change(format!("delete task {id}"), &error))? {
@@ -143,12 +143,12 @@ async fn discard(
         }
     }
     print_deleted(name, (ids.len() - unknown.len()) as u64, output)?;
-    check_known(name, &unknown)
+    check_known(scope, name, &unknown)
 }
 
 /// Deletes either the dead tasks or all others.
 async fn purge(
-    client: &Client,
+    scope: &Scope,
     name: &str,
     is_for_dead: bool,
     yes: bool,
@@ -157,14 +157,14 @@ async fn purge(
     let which = if is_for_dead { "dead" } else { "due, delayed and taken" };
     let what = format!("delete the {which} tasks of queue {name:?}");
     confirm(name, &format!("this will {what}"), yes, output).await?;
-    let queue = client.queue(name);
+    let queue = scope.handle().queue(name);
     let deleted = if is_for_dead { queue.purge_dead().await } else { queue.purge().await };
     print_deleted(name, deleted.map_err(|error| failures::change(what, &error))?, output)
 }
 
-async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
+async fn remove(scope: &Scope, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
     confirm(name, &format!("removing queue {name:?} deletes all its tasks"), yes, output).await?;
-    let removed = client.queue(name).remove().await;
+    let removed = scope.handle().queue(name).remove().await;
     let removed =
         removed.map_err(|error| failures::change(format!("remove queue {name:?}"), &error))?;
     output.item("QueueRemoval", &RemovalView { name, removed }, || match removed {
@@ -187,20 +187,22 @@ fn print_deleted(queue: &str, deleted: u64, output: &Output) -> Result<(), Failu
 }
 
 /// Fails if some of the named tasks were not dead.
-fn check_known(name: &str, unknown: &[String]) -> Result<(), Failure> {
+fn check_known(scope: &Scope, name: &str, unknown: &[String]) -> Result<(), Failure> {
     if unknown.is_empty() {
         return Ok(());
     }
     let what = format!("no dead task {} in queue {name}", unknown.join(", "));
-    Err(Failure::new(Exit::NotFound, what).next(format!("coracle queue dead {name}")))
+    Err(Failure::new(Exit::NotFound, what)
+        .next(format!("coracle queue dead {name}{}", scope.flag())))
 }
 
 /// Names the command for a subscription's dead letters, which are due tasks of their queue.
-fn point_to_letters(queue: &str, command: &str, output: &Output) {
+fn point_to_letters(scope: &Scope, queue: &str, command: &str, output: &Output) {
     if let Some(subscription) = queue.strip_suffix("-failed") {
         output.note(&format!(
             "for the dead letters of a subscription, run coracle subscription {command} \
-             {subscription}"
+             {subscription}{}",
+            scope.flag()
         ));
     }
 }

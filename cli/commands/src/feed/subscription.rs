@@ -9,10 +9,10 @@ use coracle_client::{Client, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 
+use super::scope::Scope;
 use super::{failures, letters};
-use crate::admin::client;
-use crate::args::{CreateSubscription, Global, Subscription};
-use crate::data::{decode, keyspace_name};
+use crate::args::{CreateSubscription, Subscription};
+use crate::data::decode;
 use crate::encoding::{Text, escape};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, duration, exact_duration};
@@ -76,22 +76,19 @@ const COLUMNS: &[Column<SubscriptionView>] = &[
 /// Runs a `subscription` subcommand.
 pub(super) async fn run(
     command: Subscription,
-    global: &Global,
+    scope: &Scope,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (target, client) = client(global).await?;
+    let (handle, flag) = (scope.handle(), scope.flag());
     match command {
-        Subscription::Create(args) => {
-            let keyspace = keyspace_name(&target, args.addressing.keyspace.as_deref());
-            create(&client, keyspace, &args, output).await
-        }
+        Subscription::Create(args) => create(scope, &args, output).await,
         Subscription::Set { name, settings } => {
             if settings.is_empty() {
                 return Err(Failure::usage("no setting is named").next(
                     "add --keep, --ack-timeout, --attempts, --backoff-min or --backoff-max",
                 ));
             }
-            let set = client.subscribe(name.as_str()).set(|it| *it = settings.over(*it)).await;
+            let set = handle.subscribe(name.as_str()).set(|it| *it = settings.over(*it)).await;
             let what = format!("change subscription {name:?}");
             let (old, new) = set.map_err(|error| failures::change(what, &error))?;
             let view =
@@ -102,36 +99,33 @@ pub(super) async fn run(
             })
         }
         Subscription::Ls => {
-            let listed = failures::list("subscriptions", client.subscription_states().await)?;
+            let listed = failures::list("subscriptions", handle.subscription_states().await)?;
+            scope.note_ring("subscriptions", output);
             for orphan in listed.iter().filter(|state| state.is_orphaned) {
                 let name = escape(orphan.info.name.as_bytes());
                 output.note(&format!(
                     "subscription {name} gets no changes, because its keyspace was deleted: run \
-                     coracle subscription rm {name}"
+                     coracle subscription rm {name}{flag}"
                 ));
             }
             let views: Vec<SubscriptionView> = listed.into_iter().map(view).collect();
             output.list("SubscriptionList", COLUMNS, &views)
         }
         Subscription::Seek { name, after, with_snapshot, .. } => {
-            seek(&client, &name, after.map(Version), with_snapshot, output).await
+            seek(scope, &name, after.map(Version), with_snapshot, output).await
         }
         Subscription::Dead { name, limit, encoding } => {
-            letters::list(&client, &name, limit, encoding, output).await
+            letters::list(scope, &name, limit, encoding, output).await
         }
-        Subscription::Redeliver { name } => letters::redeliver(&client, &name, output).await,
-        Subscription::Rm { name, yes } => remove(&client, &name, yes, output).await,
+        Subscription::Redeliver { name } => letters::redeliver(scope, &name, output).await,
+        Subscription::Rm { name, yes } => remove(scope, &name, yes, output).await,
     }
 }
 
-async fn create(
-    client: &Client,
-    keyspace: String,
-    args: &CreateSubscription,
-    output: &Output,
-) -> Result<(), Failure> {
-    let name = args.name.as_str();
-    let (subscription, what) = (client.subscribe(name), format!("create subscription {name:?}"));
+async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Result<(), Failure> {
+    let (name, keyspace) = (args.name.as_str(), &scope.keyspace);
+    let (subscription, what) =
+        (scope.handle().subscribe(name), format!("create subscription {name:?}"));
     let prefix = decode(&args.addressing, "--prefix", &args.prefix)?;
     let Settings { keep, ack_timeout, retries, .. } = args.settings.over(Settings::default());
     let mut new = NewSubscription::new(keyspace.as_str()).prefix(prefix.clone());
@@ -145,14 +139,14 @@ async fn create(
     if let Some(version) = args.after.map(Version) {
         // An existing subscription keeps its position.
         if subscription.info().await.is_err() {
-            check_readable(client, &keyspace, &prefix, version, &what).await?;
+            check_readable(&scope.client, keyspace, &prefix, version, &what).await?;
         }
         new = new.after(version);
     }
     let is_new = subscription.create(new).await.map_err(|error| Failure::change(what, &error))?;
-    let state = read(client, name).await?;
+    let state = read(scope, name).await?;
     if !is_new {
-        check_same(&state, &keyspace, &prefix, args)?;
+        check_same(&state, scope, &prefix, args)?;
     }
     let view = view(state);
     output.item("Subscription", &view, || {
@@ -166,22 +160,24 @@ async fn create(
 /// Fails if an existing subscription is not the one that `create` describes.
 fn check_same(
     state: &SubscriptionState,
-    keyspace: &str,
+    scope: &Scope,
     prefix: &Bytes,
     args: &CreateSubscription,
 ) -> Result<(), Failure> {
-    let (name, info) = (&args.name, &state.info);
+    let (name, info, flag) = (&args.name, &state.info, scope.flag());
     let refusal = |what: String, next: String| {
         let what = format!("subscription {name} exists with other settings: {what}");
         Failure::new(Exit::Precondition, what).next(next)
     };
-    if info.keyspace != keyspace || info.prefix != *prefix || state.with_before != args.with_before
+    if info.keyspace != scope.keyspace
+        || info.prefix != *prefix
+        || state.with_before != args.with_before
     {
         let (keyspace, prefix) = (escape(info.keyspace.as_bytes()), escape(&info.prefix));
         let before = if state.with_before { "with" } else { "without" };
         return Err(refusal(
             format!("keyspace {keyspace}, prefix \"{prefix}\", {before} --with-before"),
-            format!("choose another name, or first run coracle subscription rm {name}"),
+            format!("choose another name, or first run coracle subscription rm {name}{flag}"),
         ));
     }
     let changes = differences(state.settings, args.settings.over(state.settings));
@@ -189,27 +185,28 @@ fn check_same(
         return Ok(());
     }
     let what = format!("this would change {}", changes.join(", "));
-    Err(refusal(what, format!("change them with coracle subscription set {name}")))
+    Err(refusal(what, format!("change them with coracle subscription set {name}{flag}")))
 }
 
 async fn seek(
-    client: &Client,
+    scope: &Scope,
     name: &str,
     after: Option<Version>,
     with_snapshot: bool,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (subscription, what) = (client.subscribe(name), format!("move subscription {name:?}"));
-    let previous = read(client, name).await?.info;
+    let (subscription, what) =
+        (scope.handle().subscribe(name), format!("move subscription {name:?}"));
+    let previous = read(scope, name).await?.info;
     if let Some(version) = after {
-        check_readable(client, &previous.keyspace, &previous.prefix, version, &what).await?;
+        check_readable(&scope.client, &previous.keyspace, &previous.prefix, version, &what).await?;
     }
     let moved = match with_snapshot {
         true => subscription.seek_to_snapshot().await,
         false => subscription.seek(after).await,
     };
     moved.map_err(|error| failures::change(what, &error))?;
-    let view = view(read(client, name).await?);
+    let view = view(read(scope, name).await?);
     output.item("Subscription", &view, || {
         let (previous, now) = (previous.acknowledged, &view.acknowledged);
         format!("subscription {name} moved from version {previous} to {now}")
@@ -241,13 +238,13 @@ async fn check_readable(
     }
 }
 
-async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
+async fn remove(scope: &Scope, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
     if !yes {
         let what = format!("removing subscription {name:?} drops its unacknowledged changes");
         let mismatch = "nothing was removed: that is not the subscription's name";
         prompt::confirm_name(name, &what, "pass --yes", mismatch, output).await?;
     }
-    let removed = client.subscribe(name).remove().await;
+    let removed = scope.handle().subscribe(name).remove().await;
     let removed = removed
         .map_err(|error| failures::change(format!("remove subscription {name:?}"), &error))?;
     output.item("SubscriptionRemoval", &RemovalView { name, removed }, || match removed {
@@ -256,8 +253,8 @@ async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Resu
     })
 }
 
-async fn read(client: &Client, name: &str) -> Result<SubscriptionState, Failure> {
-    let state = client.subscribe(name).state().await;
+async fn read(scope: &Scope, name: &str) -> Result<SubscriptionState, Failure> {
+    let state = scope.handle().subscribe(name).state().await;
     state.map_err(|error| failures::call(format!("read subscription {name:?}"), &error))
 }
 

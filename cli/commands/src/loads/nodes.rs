@@ -1,4 +1,4 @@
-//! Decides which node runs the next load, and how long a node gets none after an error.
+//! Decides which node runs the next load, and how long a node gets none or fewer after an error.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,6 +51,10 @@ pub(super) struct Nodes(BTreeMap<String, Node>);
 struct Node {
     is_active: bool,
     running: usize,
+    /// How many loads fewer than [`LOADS_MAX`] it may run.
+    withheld: usize,
+    /// Its successes since `withheld` changed.
+    successes: usize,
     /// The loads that it was given. Among equally busy nodes, the lowest number is next.
     given: u64,
     /// Its latest pause since a success: the length and the end.
@@ -79,6 +83,11 @@ impl Setback {
 }
 
 impl Node {
+    /// Returns how many loads it may run at once; at least one.
+    fn share(&self) -> usize {
+        LOADS_MAX - self.withheld
+    }
+
     /// Returns the length of its pause, if that still lasts.
     fn pause_at(&self, now: Instant) -> Option<Duration> {
         self.pause.filter(|(_, end)| *end > now).map(|(length, _)| length)
@@ -120,7 +129,7 @@ impl Nodes {
             self.0.iter().any(|(address, node)| node.is_usable(now) && !failed.contains(address));
         let free = self.0.iter_mut().filter(|(address, node)| {
             let is_avoided = has_other && failed.contains(*address);
-            let has_room = node.running < LOADS_MAX && node.pause_at(now).is_none();
+            let has_room = node.running < node.share() && node.pause_at(now).is_none();
             node.is_active && has_room && !is_avoided
         });
         let next = free.min_by_key(|(_, node)| (node.pause.is_some(), node.running, node.given));
@@ -135,13 +144,17 @@ impl Nodes {
         }
     }
 
+    /// Ends a node's pause. It gets one more load at once when it has completed its whole share.
     pub(super) fn succeeded(&mut self, address: &str) {
-        if let Some(node) = self.0.get_mut(address) {
-            node.pause = None;
+        let Some(node) = self.0.get_mut(address) else { return };
+        (node.pause, node.successes) = (None, node.successes + 1);
+        if node.successes >= node.share() {
+            (node.withheld, node.successes) = (node.withheld.saturating_sub(1), 0);
         }
     }
 
-    /// Pauses a node. Loads that fail together count once.
+    /// Pauses a node, and halves the share of one that may be starved. Loads that fail together
+    /// count once.
     pub(super) fn set_back(&mut self, address: &str, setback: Setback, now: Instant) {
         let Some(node) = self.0.get_mut(address) else { return };
         let length = match setback {
@@ -152,6 +165,9 @@ impl Nodes {
             Setback::Failed => node.pause.map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(last * 2)),
         };
         node.pause = Some((length, now + length));
+        if setback != Setback::Unable {
+            (node.withheld, node.successes) = (LOADS_MAX - node.share().div_ceil(2), 0);
+        }
     }
 }
 
@@ -197,5 +213,25 @@ mod tests {
             [nodes.take(now, &[]), nodes.take(now + PAUSE_MAX, &[])],
             [Place::Command, on("a")]
         );
+    }
+
+    #[test]
+    fn a_starved_node_gets_half_its_loads_until_it_completes_some() {
+        let (mut nodes, mut now) = (nodes(&["a"]), Instant::now());
+        let room = |nodes: &mut Nodes, now| {
+            let taken = (0..LOADS_MAX).filter(|_| nodes.take(now, &[]) == on("a")).count();
+            (0..taken).for_each(|_| nodes.release("a"));
+            taken
+        };
+        for (setback, share) in [(Setback::Busy, 2), (Setback::Failed, 1), (Setback::Busy, 1)] {
+            nodes.set_back("a", setback, now);
+            nodes.set_back("a", setback, now);
+            now += PAUSE_MAX;
+            assert_eq!(room(&mut nodes, now), share);
+        }
+        for share in [2, 2, 3, 3, 3, 4, 4, 4, 4, 4] {
+            nodes.succeeded("a");
+            assert_eq!(room(&mut nodes, now), share);
+        }
     }
 }

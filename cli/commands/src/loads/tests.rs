@@ -93,3 +93,21 @@ async fn loads_wait_for_overloaded_nodes_while_those_complete_others() {
     // The delay exceeds the timeout, so the client returns the refusal at once.
     load_all([1, 0, 1], [LOAD_TIME; 3], Refusal::overloaded(Duration::from_secs(60))).await;
 }
+
+#[test]
+fn only_a_refusal_is_blamed_on_the_settings() {
+    let note = |setback| fallback_note(Some(("it took too long".to_owned(), setback)));
+    assert!(note(Setback::Unable).contains("backup.read"));
+    for note in [Setback::Busy, Setback::Failed, Setback::Hung].map(note) {
+        assert!(note.contains("it took too long") && !note.contains("backup.read"), "{note}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_nodes_of_the_ring_load() {
+    let cluster = crate::rings::tests::two_rings();
+    let (addresses, map) = Cluster::map(&cluster.client().await).await.unwrap();
+    assert_eq!(inside(addresses.clone(), &map, ""), addresses[..3]);
+    assert_eq!(inside(addresses.clone(), &map, "us"), addresses[3..]);
+    assert!(inside(addresses, &map, "removed").is_empty());
+}

@@ -10,6 +10,8 @@ pub struct Column<T> {
     pub right: bool,
     /// Whether the column appears only with `-o wide`.
     pub wide: bool,
+    /// Whether the column appears only if one of its cells has text.
+    pub optional: bool,
     /// Formatter of a row's cell.
     pub cell: fn(&T) -> String,
 }
@@ -17,18 +19,25 @@ pub struct Column<T> {
 impl<T> Column<T> {
     /// Creates a left-aligned column.
     pub const fn text(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
-        Column { title, right: false, wide: false, cell }
+        Column { title, right: false, wide: false, optional: false, cell }
     }
 
     /// Creates a right-aligned column.
     pub const fn number(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
-        Column { title, right: true, wide: false, cell }
+        Column { title, right: true, wide: false, optional: false, cell }
     }
 
     /// Restricts the column to `-o wide`.
     #[must_use]
     pub const fn wide(mut self) -> Column<T> {
         self.wide = true;
+        self
+    }
+
+    /// Hides the column while all its cells are empty.
+    #[must_use]
+    pub const fn optional(mut self) -> Column<T> {
+        self.optional = true;
         self
     }
 }
@@ -39,7 +48,9 @@ const GAP: &str = "  ";
 /// Renders the table, ending each line with a newline. An empty table has only headings.
 /// Control characters in cells are escaped.
 pub fn render<T>(columns: &[Column<T>], items: &[T], wide: bool, headers: bool) -> String {
-    let columns: Vec<&Column<T>> = columns.iter().filter(|column| wide || !column.wide).collect();
+    let has_text = |column: &Column<T>| items.iter().any(|item| !(column.cell)(item).is_empty());
+    let is_shown = |it: &&Column<T>| (wide || !it.wide) && (!it.optional || has_text(it));
+    let columns: Vec<&Column<T>> = columns.iter().filter(is_shown).collect();
     let mut rows: Vec<Vec<String>> = Vec::with_capacity(items.len() + 1);
     if headers {
         rows.push(columns.iter().map(|column| column.title.to_owned()).collect());
@@ -90,5 +101,15 @@ mod tests {
         let items = [("a", 5)];
         assert_eq!(render(COLUMNS, &items, true, false), "a  5  <a>\n");
         assert_eq!(render(COLUMNS, &[], true, true), "NAME  SIZE  MORE\n");
+    }
+
+    #[test]
+    fn an_optional_column_needs_a_cell_with_text() {
+        const NAMES: &[Column<&str>] = &[
+            Column::text("A", |_| "a".to_owned()),
+            Column::text("B", |name: &&str| (*name).to_owned()).optional(),
+        ];
+        assert_eq!(render(NAMES, &[""], true, true), "A\na\n");
+        assert_eq!(render(NAMES, &["", "b"], false, true), "A  B\na\na  b\n");
     }
 }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use coracle_backup::erasures::Known;
 use coracle_client::admin::access::Grant;
 use coracle_client::admin::{
-    BeginRestore, Job, JobKind, OperationId, OperationState, RestoreStep, UpdateRestore,
+    BeginRestore, Job, JobKind, OperationId, OperationState, RestoreRing, RestoreStep,
+    UpdateRestore,
 };
 use coracle_client::{Client, Error, ErrorKind, Keyspace};
 use coracle_proto::credentials::Sha256;
@@ -20,6 +21,7 @@ use crate::loads::Cluster;
 use crate::retries::call;
 
 use super::position::RestorePosition;
+use super::ring::TargetRing;
 use super::stop::Stop;
 
 /// A restore that the cluster has recorded.
@@ -47,7 +49,11 @@ pub(super) trait Control {
     async fn unfinished(&self) -> Result<Option<Vec<u64>>, Failure>;
 
     /// Begins or continues a restore. With `validate_only`, returns the one to continue, if any.
-    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure>;
+    async fn begin(
+        &self,
+        request: &BeginRestore,
+        ring: &TargetRing,
+    ) -> Result<Option<Recorded>, Failure>;
 
     /// Records the progress or the end of a restore.
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop>;
@@ -95,9 +101,15 @@ impl Control for Client {
         Ok(Some(restores.map(|job| job.version).collect()))
     }
 
-    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure> {
+    async fn begin(
+        &self,
+        request: &BeginRestore,
+        ring: &TargetRing,
+    ) -> Result<Option<Recorded>, Failure> {
         let backups = self.admin().backups();
-        let begun = call(|| backups.begin_restore(request)).await.map_err(|error| {
+        let TargetRing { name, regions, abroad } = ring.clone();
+        let ring = RestoreRing { name, regions, accept_abroad: abroad.is_accepted };
+        let begun = call(|| backups.begin_restore_in(&ring, request)).await.map_err(|error| {
             let failure = Failure::change("begin the restore", &error);
             match error.kind() {
                 ErrorKind::Unsupported => {

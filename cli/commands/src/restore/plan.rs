@@ -13,14 +13,17 @@ use coracle_client::EntityRule;
 use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, is_name_in};
 use coracle_proto::{ring, v1};
 
 use crate::args::{At, SourceArgs};
 use crate::failure::Failure;
 use crate::loads::Noted;
 use crate::quote::printable;
+use crate::rings::Abroad;
 use crate::world::Environment;
+
+use super::ring::{TargetRing, source_ring};
 
 /// Part of the fingerprint. It changes with the order of the files that are copied, so that no
 /// release continues a restore that it would misread.
@@ -51,6 +54,9 @@ pub(super) struct Options {
     /// A keyspace of the backup; `None` for all.
     pub(super) keyspace: Option<String>,
     pub(super) new_name: Option<String>,
+    /// The ring to fill; `None` for the backup's.
+    pub(super) ring: Option<String>,
+    pub(super) abroad: Abroad,
     pub(super) prefix: Bytes,
     /// Arcs of the ring that wrote the backup; empty for all of it.
     pub(super) arcs: Vec<ring::Arc>,
@@ -73,11 +79,11 @@ impl Options {
     /// Returns whether `--all` passes over a keyspace. In place, these would bring back finished
     /// tasks and removed subscriptions, and double the tasks that are leased. Emptied arcs have
     /// lost theirs, though.
-    fn skips(&self, name: &str) -> bool {
+    fn skips(&self, manifest: &Manifest, name: &str) -> bool {
         self.keyspace.is_none()
             && self.mode != Mode::Closed
             && self.arcs.is_empty()
-            && [QUEUES, SUBSCRIPTIONS].contains(&name)
+            && [QUEUES, SUBSCRIPTIONS].iter().any(|it| is_name_in(it, source_ring(manifest), name))
     }
 }
 
@@ -108,6 +114,7 @@ pub(super) struct Replay {
 pub(super) struct Plan {
     pub(super) options: Options,
     pub(super) moment: Moment,
+    pub(super) ring: TargetRing,
     pub(super) environment: Environment,
     /// Whether loads fill the keyspaces, instead of conditional writes.
     pub(super) is_loaded: bool,
@@ -126,6 +133,7 @@ impl Plan {
     pub(super) fn new(options: Options, moment: Moment) -> Result<Plan, Failure> {
         let keyspaces = select(&moment, &options)?;
         Ok(Plan {
+            ring: TargetRing::new(options.ring.as_deref(), &options.abroad, moment.manifest()),
             options,
             moment,
             environment: Environment::current(),
@@ -172,7 +180,7 @@ impl Plan {
     /// Returns the names of the base's keyspaces that are restored in place only if they are named.
     pub(super) fn skipped(&self) -> Vec<String> {
         let names = self.manifest().keyspaces.iter().map(|keyspace| keyspace.name.clone());
-        names.filter(|name| self.options.skips(name)).collect()
+        names.filter(|name| self.options.skips(self.manifest(), name)).collect()
     }
 
     /// Returns whether a closed keyspace must be empty before it is filled.
@@ -326,7 +334,7 @@ fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> 
     let held = || manifest.keyspaces.iter().filter(|it| !manifest.without.contains(&it.name));
     let is_named =
         |it: &&v1::Keyspace| options.keyspace.as_ref().is_none_or(|name| *name == it.name);
-    let filled = held().filter(is_named).filter(|it| !options.skips(&it.name));
+    let filled = held().filter(is_named).filter(|it| !options.skips(manifest, &it.name));
     let is_whole = options.keyspace.is_none() && options.mode == Mode::Closed;
     let omitted = manifest.omitted.iter().filter(|_| is_whole);
     let mut selected = Vec::new();

@@ -75,9 +75,13 @@ pub(super) async fn prepare(
     options: &Options,
     output: &Output,
 ) -> Result<Prepared, Failure> {
+    let admin = client.admin();
+    let rings = call(|| admin.rings()).await;
+    let rings = rings.map_err(|error| Failure::call("read the shard map", &error))?;
     let plan = match find_unfinished(control, backup, options).await? {
         Some((mut plan, recorded)) => {
             let id = recorded.id;
+            plan.ring.check(&rings, output)?;
             check_not_outdated(&plan, id, options, backup)?;
             let verb = if options.dry_run { "found" } else { "continuing" };
             output.note(&format!("{verb} unfinished restore {id} from {}", describe(&plan.moment)));
@@ -89,7 +93,8 @@ pub(super) async fn prepare(
         }
         None => {
             let mut plan = choose(backup, options, output).await?;
-            let recorded = control.begin(&plan.request(true)).await?;
+            plan.ring.check(&rings, output)?;
+            let recorded = control.begin(&plan.request(true), &plan.ring).await?;
             if recorded.is_none() {
                 check_keyspaces(client, &plan).await?;
             }
@@ -177,7 +182,7 @@ async fn try_replay(
         output.note(&format!("{merging} they are much larger than the base"));
         return Ok(());
     };
-    match control.begin(&plan.request(true)).await {
+    match control.begin(&plan.request(true), &plan.ring).await {
         // A lack of disk space has this exit code. A merge needs less, and mends no other refusal.
         Err(failure) if failure.exit == Exit::Overloaded => {
             output.note(&format!("{merging} the cluster refuses a replay ({})", failure.what));
@@ -189,7 +194,8 @@ async fn try_replay(
             let (bucket, keys) = (backup.bucket.clone(), backup.keys.clone());
             let note = |text: &str| output.note(text);
             let loader = Loader::new(control.cluster(), bucket, keys, OUTAGE_MAX, &note);
-            check_files(plan, replay, &loader.with_noted(plan.noted.clone()), output).await
+            let loader = loader.in_ring(&plan.ring.name).with_noted(plan.noted.clone());
+            check_files(plan, replay, &loader, output).await
         }
     }
 }
@@ -242,7 +248,7 @@ async fn find_unfinished(
         }
         for command in commands {
             let Ok(plan) = Plan::new(command, moment.clone()) else { continue };
-            match control.begin(&plan.request(true)).await {
+            match control.begin(&plan.request(true), &plan.ring).await {
                 Ok(Some(recorded)) => return Ok(Some((plan, recorded))),
                 Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
                 Ok(None) | Err(_) => {}

@@ -15,7 +15,7 @@ use coracle_client::admin::access::Erasure;
 use coracle_client::admin::{OperationId, RestoreStep, UpdateRestore};
 use coracle_client::{Client, Version};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::feed_keys::SUBSCRIPTIONS;
+use coracle_proto::feed_keys::{SUBSCRIPTIONS, name_in};
 use tokio::time::Instant;
 
 use crate::failure::{Exit, Failure};
@@ -87,7 +87,7 @@ pub(super) async fn execute(
         true => None,
         false => tokio::select! {
             biased;
-            recorded = control.begin(&request) => Some(expect_job(recorded?)?),
+            recorded = control.begin(&request, &plan.ring) => Some(expect_job(recorded?)?),
             () = interrupt.as_mut() => {
                 let what = "interrupted; the restore may have begun and closed its keyspaces";
                 let next = "run the same command to continue, or see coracle operation ls";
@@ -187,6 +187,7 @@ impl<'a, C: Control> Run<'a, C> {
             keyspaces_deleted: self.plan.deleted().into_iter().map(|(name, _)| name).collect(),
             keyspaces_skipped: self.plan.skipped(),
             subscriptions,
+            ring: self.plan.ring.name.clone(),
             counts: self.position.borrow().counts,
             deletions_replayed: self.position.borrow().loads.map_or(0, |loads| loads.deletions),
             grants_added: if with_grants { grants.len() } else { 0 },
@@ -230,11 +231,12 @@ impl<'a, C: Control> Run<'a, C> {
     /// otherwise those of the keyspaces that were closed. It is only advice, so errors are ignored.
     async fn restored_subscriptions(&self) -> Vec<String> {
         let names = self.plan.names();
-        let has_all = names.iter().any(|name| name == SUBSCRIPTIONS);
+        let has_all = names.contains(&name_in(SUBSCRIPTIONS, &self.plan.ring.name));
         if !self.is_fenced() || !(has_all || self.plan.options.replace) {
             return Vec::new();
         }
-        let listed = self.client.subscriptions().await.unwrap_or_default().into_iter();
+        let handle = self.client.keyspace(names[0].as_str());
+        let listed = handle.subscriptions().await.unwrap_or_default().into_iter();
         listed.filter(|it| has_all || names.contains(&it.keyspace)).map(|it| it.name).collect()
     }
 
@@ -335,7 +337,8 @@ impl<'a, C: Control> Run<'a, C> {
             true => {
                 let (bucket, keys) = (self.plan.moment.base.bucket().clone(), self.keys.clone());
                 let loader = Loader::new(self.control.cluster(), bucket, keys, OUTAGE_MAX, &note);
-                let loader = loader.with_noted(self.plan.noted.clone());
+                let loader =
+                    loader.in_ring(&self.plan.ring.name).with_noted(self.plan.noted.clone());
                 let versions = Versions::new(self.control, &self.plan, here, self.fence.get())?;
                 Some((loader.with_rate(self.plan.options.bytes_per_second), versions))
             }
@@ -399,7 +402,7 @@ impl<'a, C: Control> Run<'a, C> {
         // Fails if the restore is no longer this run's to take over.
         self.report(RestoreStep::Progress, "").await?;
         let request = self.plan.request(false);
-        let Recorded { id, .. } = expect_job(self.control.begin(&request).await?)?;
+        let Recorded { id, .. } = expect_job(self.control.begin(&request, &self.plan.ring).await?)?;
         if Some(id) != self.id {
             let (fence, step) = (request.fence, RestoreStep::Abandon);
             self.control.update(&UpdateRestore { id, fence, step, ..Default::default() }).await?;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use coracle_proto::feed_keys::SUBSCRIPTIONS;
+use coracle_proto::feed_keys::{SUBSCRIPTIONS, name_in};
 use coracle_proto::v1;
 
 use super::plan::Plan;
 use super::policy::Destination;
+use super::ring::source_ring;
 
 /// Pairs the keyspaces of a base with those of this cluster. Returns `None` if the subscriptions
 /// stay as they are.
@@ -16,7 +17,8 @@ pub(super) fn renumbering(plan: &Plan, here: Destination<'_>) -> Option<v1::Load
     if manifest.cluster_id == here.cluster_id && plan.options.keyspace.is_some() {
         return None;
     }
-    let subscriptions_id = manifest.keyspaces.iter().find(|it| it.name == SUBSCRIPTIONS)?.id;
+    let own = name_in(SUBSCRIPTIONS, source_ring(manifest));
+    let subscriptions_id = manifest.keyspaces.iter().find(|it| it.name == own)?.id;
     // A base may lack the id of a keyspace that it leaves out.
     let left_out = manifest.without.iter().map(|name| (name, 0));
     let known = manifest.keyspaces.iter().chain(&manifest.omitted).map(|it| (&it.name, it.id));

@@ -2,6 +2,8 @@
 
 use coracle_backup::Error as BucketError;
 use coracle_client::admin::OperationId;
+use coracle_proto::feed_keys::{SUBSCRIPTIONS, name_in};
+use coracle_proto::layout::DEFAULT_RING;
 use serde::Serialize;
 
 use crate::backup::source;
@@ -40,6 +42,9 @@ pub(super) struct Summary {
     /// The subscriptions whose unacknowledged changes are lost.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) subscriptions: Vec<String>,
+    /// The ring that was filled.
+    #[serde(skip)]
+    pub(super) ring: String,
     #[serde(flatten)]
     pub(super) counts: Counts,
     /// Changes of the deltas that deleted their key after the base was loaded.
@@ -190,10 +195,14 @@ impl Summary {
             ));
         }
         if !self.subscriptions.is_empty() {
+            let flag = match self.ring.as_str() {
+                "" | DEFAULT_RING => String::new(),
+                ring => format!(" -k {}", name_in(SUBSCRIPTIONS, ring)),
+            };
             notes.push(printable(&format!(
                 "warning: a restore brings back no unacknowledged changes, so these subscriptions \
                  have a gap: {}. Catch up their consumers by a scan, and for each: coracle \
-                 subscription seek NAME --now",
+                 subscription seek NAME --now{flag}",
                 self.subscriptions.join(", ")
             )));
         }

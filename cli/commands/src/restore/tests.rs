@@ -7,6 +7,7 @@ mod in_place;
 mod loads;
 mod moments;
 mod replacement;
+mod rings;
 
 use fixture::parse;
 

@@ -28,6 +28,7 @@ impl StandbyFollower<'_> {
     pub(super) async fn import_base(&mut self, name: &BaseName) -> Result<(), Stop> {
         let base = self.origin.base(&name.folder).await?;
         let (manifest, version) = (base.manifest(), name.version);
+        crate::rings::check_standby(manifest.ring.is_some())?;
         if manifest.hash_seed != self.standby.hash_seed {
             let failure = Failure::failed("the base has another hash seed than the standby");
             return Err(failure

@@ -14,6 +14,7 @@ use crate::backup::alive;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::quote::printable;
+use crate::rings;
 
 use super::decide;
 use super::origin::Origin;
@@ -39,8 +40,10 @@ impl Checks<'_> {
         primary: Option<&Client>,
         backup: &mut OwnBackup,
     ) -> Result<bool, Failure> {
+        rings::check_standby(self.plan.end.1.ring.is_some())?;
         let mut is_retired = false;
         if let Some(primary) = primary {
+            rings::check_standby(rings::list(primary).await?.len() > 1)?;
             let state = state_of(primary).await?;
             decide::check_pair(self.standby, &state)?;
             decide::check_attempt(self.standby, &state)?;

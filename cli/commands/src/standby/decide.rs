@@ -213,6 +213,7 @@ pub(super) fn state_of_base(manifest: &Manifest) -> State {
         without: manifest.without.clone(),
         erasures: manifest.erasures.clone(),
         policy: manifest.policy.clone(),
+        ring: manifest.ring.clone(),
     }
 }
 

@@ -55,6 +55,7 @@ impl StandbyFollower<'_> {
     /// Imports the delta that follows the position. It changes nothing unless all files are intact.
     async fn import_delta(&mut self, delta: Delta, state: &State) -> Result<(), Stop> {
         let (name, applied) = (delta.name, self.position.applied);
+        crate::rings::check_standby(state.ring.is_some())?;
         if let Some(keyspace) = decide::gap(state, self.position.base) {
             let time = time_of(applied);
             let what = format!("the deltas of keyspace {keyspace} have a gap after {time}");

@@ -57,6 +57,7 @@ pub(super) async fn run(
         require_standby(&standby)?;
         let origin = Origin::new(source::locate(&args.location).await?, &standby)?;
         let plan = Plan::read("follow", &origin, &standby, false).await?;
+        crate::rings::check_standby(plan.end.1.ring.is_some())?;
         return output.item("StandbyPlan", &plan, || plan.text());
     }
     let activity = Activity::new(output);

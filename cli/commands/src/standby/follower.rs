@@ -84,6 +84,8 @@ impl<'a> StandbyFollower<'a> {
             cluster_id: origin.cluster_id.clone(),
             hash_seed: standby.hash_seed,
             attempt,
+            // Each base and delta is checked for a ring before it is imported.
+            ring: String::new(),
         });
         let standby = change(client, "begin to follow", fence, step).await?;
         let position = FollowerPosition::of(&decide::record_of(&standby))?;

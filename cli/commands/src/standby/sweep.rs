@@ -71,7 +71,7 @@ impl StandbyFollower<'_> {
                 let what = format!("the standby's map lacks keyspace {} so far", deletion.id);
                 return Err(Stop::Outage(Failure::failed(what)));
             };
-            let shard = map.locate(Position(*span.start()));
+            let shard = map.default_ring().locate(Position(*span.start()));
             let arc = shard.arc.expect("a located shard has an arc");
             let own = *span.start()..=arc.last().0.min(*span.end());
             if own.end() < span.end() {
@@ -104,7 +104,7 @@ impl StandbyFollower<'_> {
             };
             if let Some(error) = self.delete_scanned(deletion, scan, &mut last, keeps).await? {
                 *map = self.map().await?;
-                let shard = map.locate(Position(*own.start()));
+                let shard = map.default_ring().locate(Position(*own.start()));
                 if last == before && (shard.id, shard.epoch) == route {
                     return Err(Stop::call("scan the standby", &error));
                 }

@@ -21,6 +21,7 @@ mod ranges;
 mod read_replicas;
 mod restarts;
 mod reshape;
+mod rings;
 mod scale;
 mod scenarios;
 mod security;

@@ -35,6 +35,7 @@ use crate::output::Output;
 use crate::restore::control::{Control, Recorded};
 use crate::restore::plan::Options;
 use crate::restore::prepare::{Prepared, prepare};
+use crate::restore::ring::TargetRing;
 use crate::restore::run::execute;
 use crate::restore::stop::Stop;
 use crate::restore::summary::Summary;
@@ -84,8 +85,9 @@ pub(super) struct Fixture {
 
 pub(super) fn parse(flags: &str) -> Option<Options> {
     let words = ["coracle", "restore", URL].into_iter().chain(flags.split_whitespace());
-    let Command::Restore(args) = Cli::try_parse_from(words).ok()?.command else { return None };
-    crate::restore::options(&args).ok()
+    let Cli { global, command } = Cli::try_parse_from(words).ok()?;
+    let Command::Restore(args) = command else { return None };
+    crate::restore::options(&args, &global).ok()
 }
 
 pub(super) fn record(keyspace: u32, key: &str, value: &str) -> Record {
@@ -334,7 +336,11 @@ impl Control for Fixture {
         Ok(Some(self.job.borrow().iter().map(|(request, _)| request.version).collect()))
     }
 
-    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure> {
+    async fn begin(
+        &self,
+        request: &BeginRestore,
+        _ring: &TargetRing,
+    ) -> Result<Option<Recorded>, Failure> {
         let mut job = self.job.borrow_mut();
         let same = job.as_ref().filter(|(earlier, _)| earlier.fingerprint == request.fingerprint);
         let mut position = same.map(|(_, position)| position.clone());

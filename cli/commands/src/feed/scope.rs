@@ -1,0 +1,77 @@
+//! Selects the ring whose queues and subscriptions a command means.
+
+use coracle_client::admin::RingInfo;
+use coracle_client::{Client, Keyspace};
+use coracle_proto::layout::DEFAULT_RING;
+
+use crate::args::{Global, RingOf};
+use crate::data::keyspace_name;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::{admin, rings};
+
+/// The queues and subscriptions of one ring.
+pub(super) struct Scope {
+    pub(super) client: Client,
+    /// The keyspace that the flag or the context names.
+    pub(super) keyspace: String,
+    /// The name of its ring, if there are several.
+    ring: Option<String>,
+}
+
+impl Scope {
+    /// Connects to the cluster, and finds the ring.
+    pub(super) async fn open(args: &RingOf, global: &Global) -> Result<Scope, Failure> {
+        let (target, client) = admin::client(global).await?;
+        let keyspace = keyspace_name(&target, args.keyspace.as_deref());
+        let ring = ring_of(&rings::list(&client).await?, &keyspace)?;
+        Ok(Scope { client, keyspace, ring })
+    }
+
+    /// Returns a handle that leads to the ring's queues and subscriptions.
+    pub(super) fn handle(&self) -> Keyspace {
+        self.client.keyspace(if self.ring.is_some() { self.keyspace.as_str() } else { "default" })
+    }
+
+    /// Returns what a suggested command needs in order to mean the same ring.
+    pub(super) fn flag(&self) -> String {
+        self.ring.as_ref().map(|_| format!(" -k {}", self.keyspace)).unwrap_or_default()
+    }
+
+    /// Says that a list covers only one of several rings.
+    pub(super) fn note_ring(&self, noun: &str, output: &Output) {
+        if let Some(ring) = &self.ring {
+            output.note(&format!(
+                "these are the {noun} of ring {ring}; -k KEYSPACE selects that keyspace's ring"
+            ));
+        }
+    }
+}
+
+/// Returns the name of a keyspace's ring, if there are several. A misspelt keyspace must not select
+/// `default`, which would take the tasks abroad.
+fn ring_of(all: &[RingInfo], keyspace: &str) -> Result<Option<String>, Failure> {
+    match rings::of_keyspace(all, keyspace) {
+        _ if all.len() == 1 => Ok(None),
+        Some(ring) => Ok(Some(ring.name.clone())),
+        None if keyspace == "default" => Ok(Some(DEFAULT_RING.to_owned())),
+        None => Err(Failure::failed(format!("there is no keyspace {keyspace:?} to select a ring"))
+            .next("coracle keyspace ls shows the keyspaces and their rings")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_existing_keyspace_selects_one_of_several_rings() {
+        let cluster = rings::tests::two_rings();
+        let mut all = rings::list(&cluster.client().await).await.unwrap();
+        all[1].keyspaces.push("users-us".to_owned());
+        assert_eq!(ring_of(&all, "users-us").unwrap().as_deref(), Some("us"));
+        assert_eq!(ring_of(&all, "default").unwrap().as_deref(), Some("default"));
+        assert!(ring_of(&all, "users-su").is_err());
+        assert_eq!(ring_of(&all[..1], "users-su"), Ok(None));
+    }
+}
