@@ -46,16 +46,16 @@ func (b *busyEntities) home(r *routes, ops []Op) int {
 			}
 		}
 		if len(written) > 0 {
-			return slices.Index(entities, slices.MinFunc(written, queuesFirst))
+			return slices.Index(entities, slices.MinFunc(written, r.queuesFirst))
 		}
 	}
 	// All producers share a queue, so it is likely to be busy.
 	return max(slices.IndexFunc(ops, func(op Op) bool { return op.late != nil }), 0)
 }
 
-func queuesFirst(a, b place) int {
+func (r *routes) queuesFirst(a, b place) int {
 	rank := func(at place) string {
-		if at.keyspace == queuesKeyspace {
+		if r.isQueues(at.keyspace) {
 			return ""
 		}
 		return at.keyspace

@@ -32,11 +32,12 @@ type cluster struct {
 	ctx      context.Context // Ends on close.
 	cancel   context.CancelFunc
 	routes   atomic.Pointer[routes]
-	doubt    chan struct{} // Asks for a survey.
-	written  atomic.Uint64 // The version of a recent write of this client.
-	budget   budget
-	cache    *cache        // Nil unless the settings ask for one.
-	stallMax time.Duration // See watchStallMax.
+	doubt    chan struct{}        // Asks for a survey.
+	written  atomic.Uint64        // The version of a recent write of this client.
+	budgets  [ringsMax]budget     // By the place of a ring.
+	servedBy atomic.Pointer[ring] // The ring of the last successful call, if there are several.
+	cache    *cache               // Nil unless the settings ask for one.
+	stallMax time.Duration        // See watchStallMax.
 
 	secrets  atomic.Pointer[secrets] // Of new connections.
 	renewal  *renewal

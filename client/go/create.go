@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -33,7 +34,21 @@ type KeyspaceOptions struct {
 // CreateKeyspace creates a keyspace and returns a view of it. It fails with [Conflict] if one of
 // this name has other settings. It needs the role admin.
 func (c *Client) CreateKeyspace(ctx context.Context, name string, options KeyspaceOptions) (*Client, error) {
+	return c.CreateKeyspaceIn(ctx, defaultRing, name, options)
+}
+
+// CreateKeyspaceIn is [Client.CreateKeyspace] in a ring. A keyspace never changes its ring.
+func (c *Client) CreateKeyspaceIn(ctx context.Context, ring, name string, options KeyspaceOptions) (*Client, error) {
 	request := &v1.CreateKeyspaceRequest{Name: name, HistoryMs: millis(options.History)}
+	if ring != "" && ring != defaultRing {
+		// An older node would ignore the field.
+		isFound, err := c.cluster.find(ctx, func(r *routes) bool {
+			return slices.ContainsFunc(r.Rings, func(it *v1.Ring) bool { return it.Name == ring })
+		})
+		if request.Ring = ring; !isFound {
+			return nil, cmp.Or(err, error(refusal(NotFound, "there is no ring %q: see `coracle ring ls`", ring)))
+		}
+	}
 	switch request.ChangeLogOff = options.ChangeLogOff; {
 	case options.Delimiter != 0 && options.PrefixBytes != 0:
 		return nil, refusal(InvalidArgument, "set either Delimiter or PrefixBytes")
@@ -68,18 +83,22 @@ func (c *Client) lookUp(ctx context.Context, name string) (info *v1.Keyspace) {
 	return info
 }
 
-// ensureStore creates the keyspace of queues or subscriptions, each of which is one entity.
-func (c *Client) ensureStore(ctx context.Context, name string) error {
+// ensureStore creates the keyspace of the queues or subscriptions in the ring of the client's
+// keyspace, and returns a view of it. Each of them is one entity.
+func (c *Client) ensureStore(ctx context.Context, base string) (*Client, error) {
+	name, ring, err := c.cluster.feedKeyspace(ctx, base, c.keyspace)
+	if err != nil {
+		return nil, err
+	}
 	info := c.cluster.routes.Load().keyspaces[name]
 	if info == nil {
-		_, err := c.CreateKeyspace(ctx, name, KeyspaceOptions{Delimiter: '/'})
-		return err
+		return c.CreateKeyspaceIn(ctx, ring, name, KeyspaceOptions{Delimiter: '/'})
 	}
 	if info.EntityRule.GetDelimiter() != '/' {
-		return refusal(Conflict, "keyspace %q exists with another entity rule than the delimiter "+
+		return nil, refusal(Conflict, "keyspace %q exists with another entity rule than the delimiter "+
 			`"/": move its keys elsewhere and delete it`, name)
 	}
-	return nil
+	return c.Keyspace(name), nil
 }
 
 // SubscriptionOptions has the settings of a new subscription. A zero field has its default.
@@ -100,10 +119,13 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 	if err := cmp.Or(checkName("subscription", name, 57), err); err != nil {
 		return false, err
 	}
-	if err := cmp.Or(c.ensureStore(ctx, subscriptionsKeyspace), c.ensureStore(ctx, queuesKeyspace)); err != nil {
+	store, err := c.ensureStore(ctx, subscriptionsKeyspace)
+	if err != nil {
+		return false, err
+	} else if _, err := c.ensureStore(ctx, queuesKeyspace); err != nil {
 		return false, err
 	}
-	store, count := c.Keyspace(subscriptionsKeyspace), 0
+	count := 0
 	if entry, err := store.Get(ctx, name+"/settings"); entry != nil || err != nil {
 		old := &v1.SubscriptionRecord{}
 		if err == nil && proto.Unmarshal(entry.Value, old) == nil && old.KeyspaceId != record.KeyspaceId {
@@ -122,7 +144,7 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 	if count >= subscriptionsMax {
 		return false, refusal(TooLarge, "the cluster has %d subscriptions: remove one", count)
 	}
-	now, err := c.Snapshot(ctx)
+	now, err := c.snapshot(ctx, false)
 	if err != nil {
 		return false, err
 	} else if options.After.Time().After(now.Time().Add(time.Second)) {

@@ -128,7 +128,7 @@ type callHeaders struct {
 // GetRequestMetadata returns the headers of a gRPC call. gRPC asks only once it is connected.
 func (h callHeaders) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	h.dialer.prove()
-	c, headers := h.cluster, map[string]string{}
+	c, headers := h.cluster, map[string]string{"coracle-rings": "1"}
 	if id := c.routes.Load().GetClusterId(); id != "" && ctx.Value(anyCluster{}) == nil {
 		headers["coracle-cluster"] = id
 	}

@@ -31,16 +31,16 @@ var Resolve = resolve
 
 // Spent returns how many tokens the retry budget lacked after its last charged retry.
 func (c *Client) Spent() float64 {
-	c.cluster.budget.mu.Lock()
-	defer c.cluster.budget.mu.Unlock()
-	return c.cluster.budget.spent
+	c.cluster.budgets[0].mu.Lock()
+	defer c.cluster.budgets[0].mu.Unlock()
+	return c.cluster.budgets[0].spent
 }
 
 // Exhaust empties the retry budget for longer than any test runs.
 func (c *Client) Exhaust() {
-	c.cluster.budget.mu.Lock()
-	defer c.cluster.budget.mu.Unlock()
-	c.cluster.budget.spent, c.cluster.budget.refilled = 1e9, time.Now()
+	c.cluster.budgets[0].mu.Lock()
+	defer c.cluster.budgets[0].mu.Unlock()
+	c.cluster.budgets[0].spent, c.cluster.budgets[0].refilled = 1e9, time.Now()
 }
 
 // Suspend makes the client's monotonic clock stand still for a time, as on a suspended machine.
@@ -56,7 +56,7 @@ func (c *Client) Suspend(span time.Duration) {
 func (c *Client) NowMs() uint64 { return c.cluster.nowMs() }
 
 // Calls returns how many calls the client has made since its last charged retry.
-func (c *Client) Calls() int { return int(c.cluster.budget.calls.Load()) }
+func (c *Client) Calls() int { return int(c.cluster.budgets[0].calls.Load()) }
 
 // Avoids returns whether calls prefer other nodes to the one at this address.
 func (c *Client) Avoids(address string) bool { return !c.cluster.node(address).isUsable() }

@@ -14,6 +14,7 @@ import (
 	"math/rand/v2"
 	"regexp"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -70,9 +71,10 @@ type Queue struct {
 	VisibilityTimeout time.Duration // The lease: how long a taken task is hidden. Default 30 s.
 	Retries           Retries       // Give all workers of a queue the same.
 
-	client *Client
-	name   string
-	search search
+	client  *Client                // Of a keyspace in the queue's ring.
+	located atomic.Pointer[Client] // See store.
+	name    string
+	search  search
 }
 
 // Task is a taken task. Unless it is done in time, it comes again. Its methods fail with
@@ -95,9 +97,30 @@ type hold struct {
 	stored     *storedTask // Instead of a receipt, if this client has moved the task itself.
 }
 
-// Queue returns the queue with this name, which is 1 to 64 of a-z, 0-9, _ and -.
+// Queue returns the queue with this name, which is 1 to 64 of a-z, 0-9, _ and -. In a cluster with
+// several rings, it is in the ring of this client's keyspace.
 func (c *Client) Queue(name string) *Queue {
-	return &Queue{client: c.Keyspace(queuesKeyspace), name: name}
+	return &Queue{client: c, name: name}
+}
+
+// locate finds the keyspace of the ring's queues.
+func (q *Queue) locate(ctx context.Context) error {
+	keyspace, _, err := q.client.cluster.feedKeyspace(ctx, queuesKeyspace, q.client.keyspace)
+	if err == nil {
+		q.located.Store(q.client.Keyspace(keyspace))
+	}
+	return err
+}
+
+// store returns a view of the keyspace that the last take has located.
+func (q *Queue) store() *Client { return q.located.Load() }
+
+// wireKeyspace returns the field Keyspace of the queue's calls, which is empty in the default ring.
+func (q *Queue) wireKeyspace() string {
+	if keyspace := q.store().keyspace; keyspace != queuesKeyspace {
+		return keyspace
+	}
+	return ""
 }
 
 // Create creates the queue unless it exists. The first queue of a cluster needs the role admin.
@@ -105,10 +128,11 @@ func (q *Queue) Create(ctx context.Context) error {
 	if err := checkName("queue", q.name, 64); err != nil {
 		return err
 	}
-	if err := q.client.ensureStore(ctx, queuesKeyspace); err != nil {
+	store, err := q.client.ensureStore(ctx, queuesKeyspace)
+	if err != nil {
 		return err
 	}
-	_, err := q.client.Put(ctx, q.name+"/created", nil)
+	_, err = store.Put(ctx, q.name+"/created", nil)
 	return err
 }
 
@@ -124,7 +148,7 @@ func (q *Queue) PushAfter(ctx context.Context, body []byte, delay time.Duration)
 	return id, explainQueue(err)
 }
 
-// Push adds a task to a queue as part of a batch or transaction.
+// Push adds a task to a queue as part of a batch or transaction, in the ring of its keyspace.
 func Push(queue string, body []byte) Op { return push(queue, body, 0, nil) }
 
 // PushAfter is [Push] for a task that is due the delay after the batch is sent.
@@ -134,7 +158,7 @@ func PushAfter(queue string, body []byte, delay time.Duration) Op {
 
 // push returns an operation that draws a new id for each batch, and stores it in drawn, if any.
 func push(queue string, body []byte, delay time.Duration, drawn *string) Op {
-	op := Op{keyspace: queuesKeyspace, err: checkName("queue", queue, 64)}
+	op := Op{err: checkName("queue", queue, 64)}
 	if len(body) > bodyBytesMax {
 		op.err = refusal(TooLarge, "the task is %d bytes, must be at most %d: store the data under "+
 			"a key, and push that key", len(body), bodyBytesMax)
@@ -220,6 +244,9 @@ func (q *Queue) take(ctx context.Context, count int) ([]*Task, error) {
 		return nil, ended(ctx, "a task")
 	}
 	ctx = withoutSpans(ctx)
+	if err := q.locate(ctx); err != nil {
+		return nil, err
+	}
 	if q.hasCalls() {
 		// A node may learn of a finished upgrade later than this client.
 		if tasks, err := q.takeByCall(ctx, count); !errors.Is(err, Unsupported) {
@@ -236,7 +263,7 @@ func (q *Queue) take(ctx context.Context, count int) ([]*Task, error) {
 func (q *Queue) takeByCall(ctx context.Context, count int) (tasks []*Task, err error) {
 	// The backoff is not sent, because each failure names its delay.
 	take := &v1.TakeRequest{
-		Queue: q.name, TasksMax: uint32(min(count, takeTasksMax)),
+		Queue: q.name, Keyspace: q.wireKeyspace(), TasksMax: uint32(min(count, takeTasksMax)),
 		LeaseMs: millis(q.lease()), AttemptsMax: q.Retries.orDefaults().Attempts,
 	}
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Take{Take: take}}
@@ -255,7 +282,7 @@ func (q *Queue) send(
 	ctx context.Context, call *call, request *v1.QueueRequest, id **v1.RequestId,
 ) (*v1.QueueResponse, error) {
 	c := q.client.cluster
-	call.keyspace, call.key, call.isWrite = queuesKeyspace, []byte(q.name+"/"), true
+	call.keyspace, call.key, call.isWrite = q.store().keyspace, []byte(q.name+"/"), true
 	response, err := c.pipelined(ctx, call, func() *v1.PipelineRequest {
 		*id = c.requestID(call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Queue{Queue: request}}
@@ -292,17 +319,17 @@ func (q *Queue) wait(ctx context.Context) {
 // waitAtLeader makes one call of Wait. It returns false as soon as the map names another leader,
 // because the old one may hang.
 func (q *Queue) waitAtLeader(ctx context.Context) (isDue bool, err error) {
-	c, key := q.client.cluster, []byte(q.name+"/")
-	leader := func(r *routes) uint64 { return r.shard(queuesKeyspace, key).GetLeaderNode() }
+	c, keyspace, key := q.client.cluster, q.store().keyspace, []byte(q.name+"/")
+	leader := func(r *routes) uint64 { return r.shard(keyspace, key).GetLeaderNode() }
 	known := c.routes.Load()
-	n := c.choose(&call{keyspace: queuesKeyspace, key: key})
+	n := c.choose(&call{keyspace: keyspace, key: key})
 	ctx, cancel := context.WithTimeout(ctx, waitMax+c.attemptTimeout())
 	defer cancel()
 	answered := make(chan error, 1)
 	var response *v1.WaitResponse
 	go func() {
 		var err error
-		request := &v1.WaitRequest{Queue: q.name, WaitMs: millis(waitMax)}
+		request := &v1.WaitRequest{Queue: q.name, Keyspace: q.wireKeyspace(), WaitMs: millis(waitMax)}
 		response, err = v1.NewQueueServiceClient(n.connectionFor(ctx)).Wait(ctx, request)
 		answered <- err
 	}()
@@ -328,7 +355,7 @@ func (t *Task) change(
 		err = move(h.stored)
 	} else {
 		var response *v1.QueueResponse
-		response, err = t.queue.send(ctx, &call{span: Span{name, queuesKeyspace, 1}}, request, id)
+		response, err = t.queue.send(ctx, &call{span: Span{name, t.queue.store().keyspace, 1}}, request, id)
 		if err == nil && !response.GetApplied() {
 			err = refusal(ConditionFailed, "task %s is no longer held: its lease has ended, or it "+
 				"has been answered or purged", t.ID)
@@ -348,6 +375,7 @@ func (t *Task) isAnswered() bool {
 func (t *Task) Extend(ctx context.Context, timeout time.Duration) error {
 	// A node takes 0 for its default.
 	extend := &v1.ExtendRequest{Queue: t.queue.name, Receipt: t.hold.receipt, LeaseMs: max(millis(timeout), 1)}
+	extend.Keyspace = t.queue.wireKeyspace()
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Extend{Extend: extend}}
 	return t.change(ctx, "extend", request, &extend.RequestId, func(s *storedTask) error {
 		return s.postpone(ctx, &call{}, timeout)
@@ -356,10 +384,10 @@ func (t *Task) Extend(ctx context.Context, timeout time.Duration) error {
 
 // Done deletes the task.
 func (t *Task) Done(ctx context.Context) error {
-	finish := &v1.FinishRequest{Queue: t.queue.name, Receipt: t.hold.receipt}
+	finish := &v1.FinishRequest{Queue: t.queue.name, Keyspace: t.queue.wireKeyspace(), Receipt: t.hold.receipt}
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Finish{Finish: finish}}
 	return t.change(ctx, "finish", request, &finish.RequestId, func(s *storedTask) error {
-		_, err := t.queue.client.Delete(ctx, s.key, IfVersion(s.version))
+		_, err := t.queue.store().Delete(ctx, s.key, IfVersion(s.version))
 		return err
 	})
 }
@@ -378,6 +406,7 @@ func (t *Task) Fail(ctx context.Context) error {
 // `coracle queue` lists dead tasks and retries them.
 func (t *Task) RetryAfter(ctx context.Context, delay time.Duration) error {
 	fail := &v1.FailRequest{Queue: t.queue.name, Receipt: t.hold.receipt, DelayMs: proto.Uint64(millis(delay))}
+	fail.Keyspace = t.queue.wireKeyspace()
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Fail{Fail: fail}}
 	return t.change(ctx, "fail", request, &fail.RequestId, func(s *storedTask) error {
 		if s.record.TakenMs = 0; s.isUsedUp() {

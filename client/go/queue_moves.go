@@ -92,7 +92,7 @@ func (q *Queue) scanDue(ctx context.Context, from string, count int) (due []stri
 	if keys.Start >= keys.End {
 		return nil, nil
 	}
-	entries, version, err := q.client.collect(ctx, keys, KeysOnly(), Limit(count))
+	entries, version, err := q.store().collect(ctx, keys, KeysOnly(), Limit(count))
 	for _, entry := range entries {
 		due = append(due, entry.Key)
 	}
@@ -103,7 +103,7 @@ func (q *Queue) scanDue(ctx context.Context, from string, count int) (due []stri
 
 // takeKey returns nil if the task has no attempt left, and [ConditionFailed] after a lost race.
 func (q *Queue) takeKey(ctx context.Context, key string) (*Task, error) {
-	entry, err := q.client.Get(ctx, key)
+	entry, err := q.store().Get(ctx, key)
 	if err != nil {
 		return nil, err
 	} else if entry == nil {
@@ -148,7 +148,7 @@ func (s *storedTask) move(ctx context.Context, call *call, to string) error {
 	if to == s.key {
 		ops = []Op{Put(to, encode(s.record), IfVersion(s.version))}
 	}
-	result, err := s.queue.client.batch(ctx, call, ops)
+	result, err := s.queue.store().batch(ctx, call, ops)
 	if err == nil {
 		s.key, s.version = to, result.Version
 	}

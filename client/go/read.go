@@ -235,11 +235,22 @@ func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*En
 }
 
 // Snapshot fixes a version that covers every acknowledged write of all keyspaces. Pass it to [At]
-// or [WatchOptions]. It stays readable for a keyspace's history, by default a minute.
+// or [WatchOptions]. It stays readable for a keyspace's history, by default a minute. In a cluster
+// with several rings, a view of another keyspace than "default" covers only that keyspace's ring.
 func (c *Client) Snapshot(ctx context.Context) (version Version, err error) {
+	return c.snapshot(ctx, c.keyspace == "default")
+}
+
+// snapshot fixes a version on the keyspace's ring, or on all.
+func (c *Client) snapshot(ctx context.Context, onAllRings bool) (version Version, err error) {
+	// A map without the keyspace may also lack its ring.
+	if _, err := c.cluster.ringName(ctx, c.keyspace); err != nil {
+		return 0, err
+	}
 	ctx, end := c.cluster.startSpan(ctx, Span{"snapshot", c.keyspace, 1})
-	err = c.cluster.retry(ctx, &call{}, func(ctx context.Context, n *node) error {
-		response, err := v1.NewFeedServiceClient(n).Snapshot(ctx, &v1.SnapshotRequest{})
+	err = c.cluster.retry(ctx, &call{keyspace: c.keyspace}, func(ctx context.Context, n *node) error {
+		request := &v1.SnapshotRequest{Rings: c.cluster.routes.Load().snapshotRings(c.keyspace, onAllRings)}
+		response, err := v1.NewFeedServiceClient(n).Snapshot(ctx, request)
 		version = Version(response.GetVersion())
 		return err
 	})

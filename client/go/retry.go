@@ -116,7 +116,7 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 		deadline, expiry = began.Add(c.timeout()), nil
 	}
 	call.began, call.deadline = instant(), deadline
-	c.budget.calls.Add(1)
+	c.budgetOf(call).calls.Add(1)
 	defer c.ids.close(call)
 	var e *Error
 	var count tally
@@ -128,15 +128,19 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			began = now
 		}
 		c.recordAttempt(now)
-		n := c.choose(call)
+		n, err := c.nodeFor(ctx, call)
+		if err != nil {
+			e = statusError(err, "")
+			break
+		}
 		// Later attempts wait longer, because a healthy node can be slow.
 		doublings := count.timeouts / 2
 		if call.last = (findings{}); call.isPipelined {
 			doublings = count.slowdowns
 		}
 		limit := min(c.attemptTimeout()<<min(doublings, doublingsMax), deadline.Sub(now))
-		err := attempt(limit, n)
-		if err == nil {
+		if err = attempt(limit, n); err == nil {
+			c.recordService(call)
 			return nil
 		}
 		previous := e
@@ -182,7 +186,7 @@ func (c *cluster) pay(ctx context.Context, call *call, failures int, isCharged b
 	if !call.isPipelined {
 		reserve = tokensReserved
 	}
-	if isCharged && ctx.Err() == nil && !c.budget.spend(time.Now(), reserve) {
+	if isCharged && ctx.Err() == nil && !c.budgetOf(call).spend(time.Now(), reserve) {
 		return rand.N(unpaidPauseMax), false
 	}
 	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax)), true

@@ -1,10 +1,11 @@
 // Finds a key's shard in the map, and chooses the node of an attempt. Every node forwards, so a
-// wrong choice costs only a hop.
+// wrong choice within the ring costs only a hop.
 
 package coracle
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"math/rand/v2"
 	"slices"
@@ -23,6 +24,7 @@ type routes struct {
 	losses    int // The switches to a cluster that may lack writes.
 	nodes     map[uint64]*v1.Node
 	keyspaces map[string]*v1.Keyspace
+	rings     map[uint64]*ring
 	addresses []string
 	replaced  chan struct{} // Closed once another map is installed.
 }
@@ -55,6 +57,7 @@ func (r *routes) index() {
 	for _, keyspace := range r.Keyspaces {
 		r.keyspaces[keyspace.Name] = keyspace
 	}
+	r.indexRings()
 }
 
 // hasKeyspaces reports whether the map has every keyspace of a call.
@@ -89,16 +92,18 @@ func position(seed uint64, keyspace uint32, entity []byte) uint64 {
 
 // shard returns the shard of a key, or nil.
 func (r *routes) shard(keyspace string, key []byte) *v1.Shard {
-	entity, id, ok := r.entity(keyspace, key)
-	if !ok || len(key) == 0 || len(r.Shards) < 2 {
+	own := r.ringOf(keyspace)
+	if own == nil || len(key) == 0 || len(own.shards) == 0 {
 		return nil
 	}
-	at, arcs := position(r.HashSeed, id, entity), r.Shards[1:] // The first is the meta group.
+	entity, id, _ := r.entity(keyspace, key)
+	at, arcs := position(r.HashSeed, id, entity), own.shards
 	return arcs[max(sort.Search(len(arcs), func(i int) bool { return arcs[i].Start > at })-1, 0)]
 }
 
 // choose returns the node for the next attempt: the leader or the nearest replica, then any node,
 // then a seed, which may be a load balancer. Nodes that are down or have failed the call come last.
+// With several rings, a call on a keyspace goes only to the nodes of its ring.
 func (c *cluster) choose(call *call) *node {
 	r := c.routes.Load()
 	shard := r.shard(call.keyspace, call.key)
@@ -131,8 +136,21 @@ func (c *cluster) choose(call *call) *node {
 			consider(n.Address, c.distance(n))
 		}
 	}
+	if r.hasRings() && call.keyspace != "" {
+		// A keyspace that has just been deleted leaves no node.
+		for _, n := range cmp.Or(r.ringOf(call.keyspace), &ring{}).nodes {
+			consider(n.Address, 3+c.distance(n))
+		}
+		return c.node(best)
+	}
+	// Without a region, the client still avoids the nodes behind a cut link while its ring serves it.
+	served := c.servedBy.Load()
 	for _, n := range r.nodes {
-		consider(n.Address, 3+c.distance(n))
+		cost := 3 + c.distance(n)
+		if c.config.Region == "" && served != nil && served.nodes[n.Id] == nil {
+			cost += 2
+		}
+		consider(n.Address, cost)
 	}
 	for _, seed := range c.seeds {
 		consider(seed, 9)

@@ -80,7 +80,7 @@ func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
 // recordPart notes a further part of the open stream.
 func (r *resumable[T]) recordPart() {
 	if r.isFirst, r.breaks = false, 0; r.hasPages {
-		r.cluster.budget.calls.Add(1)
+		r.cluster.budgetOf(&r.call).calls.Add(1)
 	}
 	// Parts on a further connection must not hide that the node's own is silent.
 	if r.progress == r.node.progress {

@@ -401,7 +401,8 @@ func (tx *Tx) commit() error {
 	result, err := tx.client.batch(r.ctx, &call{endsOnAbort: true}, append(ops, r.checks...))
 	// One shard may refuse an increment before another has checked the reads that led to it.
 	var refused *Error
-	isInvalid := errors.As(err, &refused) && refused.Kind == InvalidArgument && refused.Outcome == NotApplied
+	isInvalid := errors.As(err, &refused) && refused.Kind == InvalidArgument && refused.Outcome == NotApplied &&
+		refused.Reason != "CROSS_RING"
 	if !isInvalid && !errors.Is(err, ConditionFailed) {
 		return err
 	}

@@ -86,7 +86,7 @@ func Replaced() WriteOption { return func(w *writing) { w.replaced = true } }
 
 // Op is one operation of a batch or transaction.
 type Op struct {
-	keyspace string
+	keyspace string // For a push, one of the queue's ring, until a batch replaces it.
 	replaced bool
 	err      error
 	// One of these is set.
@@ -281,7 +281,7 @@ func (c *Client) single(ctx context.Context, op Op) (Result, error) {
 // Batch applies up to 1,000 operations on any keys atomically, at one version. If a condition is
 // false, it writes nothing and fails with [ConditionFailed]. It is cheapest within one entity.
 // Otherwise all entities but one are locked meanwhile. The client learns which entities are busy, and
-// spares one of those.
+// spares one of those. Keyspaces of several rings fail with [InvalidArgument] and the reason CROSS_RING.
 func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
 	return c.batch(ctx, &call{}, ops)
 }
@@ -304,6 +304,9 @@ func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error
 		if op.keyspace = cmp.Or(op.keyspace, c.keyspace); op.late != nil {
 			nowMs, err := c.cluster.checkedNowMs(ctx)
 			if err != nil {
+				return Result{}, err
+			}
+			if op.keyspace, _, err = c.cluster.feedKeyspace(ctx, queuesKeyspace, op.keyspace); err != nil {
 				return Result{}, err
 			}
 			op.wire = op.late(&c.cluster.pushes, nowMs)
@@ -355,6 +358,9 @@ func (c *Client) write(ctx context.Context, call *call, ops []Op) (Result, error
 }
 
 func (c *Client) commit(ctx context.Context, call *call, ops []Op) (Result, error) {
+	if err := c.cluster.checkOneRing(ctx, ops); err != nil {
+		return Result{}, err
+	}
 	home := c.cluster.busy.home(c.cluster.routes.Load(), ops)
 	commit := &v1.CommitRequest{}
 	for _, op := range ops {

@@ -26,6 +26,7 @@ mod change_log;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{self, ShardMap};
@@ -37,7 +38,7 @@ pub use activity::{
 };
 pub use backup::{
     Backup, BackupAdmin, BackupSettings, BeginRestore, DeltaStatus, RestoreBegun, RestoreKeyspace,
-    RestoreStep, UpdateRestore,
+    RestoreRing, RestoreStep, UpdateRestore,
 };
 pub use compare::{ComparedReplica, Rebuild, Verdict};
 pub use diagnosis::{Diagnosis, DiagnosisAdmin, Finding, NodeSupport, Severity};
@@ -51,7 +52,7 @@ pub use replicas::{ReadReplicas, ReadReplicasSet, ReplicaChange, ReplicaPlace, R
 pub use report::{NodeProblem, NodeReport};
 pub use reshape::{Merge, Split, SplitAt};
 pub use reshape_progress::{MergeStep, ShardMerge, ShardSplit, SplitStep};
-pub use ring::{Layout, RegionReplicas, RingChange, Survive};
+pub use ring::{Layout, RegionReplicas, RingChange, RingInfo, Survive};
 pub use scale::{Scale, ScaleChange, VotersChange};
 pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
 pub use upgrade::{NodeUpgrade, Upgrade};
@@ -63,6 +64,7 @@ use crate::driver::Driver;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::retry::FAST_RETRIES_MAX;
+use crate::route::RouteTable;
 use crate::topology::{ClusterMap, EntityRule, KeyspaceInfo, NodeId, ShardId};
 
 /// Timeout of bootstrap, which waits for nodes and for every shard's first leader.
@@ -133,6 +135,8 @@ pub struct KeyspaceState {
     pub fence: Option<u64>,
     /// Whether its change log is on.
     pub change_log: bool,
+    /// The name of its ring.
+    pub ring: String,
 }
 
 /// Size of a replica's state before and after a compaction.
@@ -162,12 +166,16 @@ impl KeyspaceState {
         self.fence.is_some()
     }
 
-    fn from_wire(keyspace: &v1::Keyspace) -> Result<KeyspaceState, Error> {
+    /// Takes the name of the ring from `table`. See [`Admin::table_for`].
+    fn from_wire(keyspace: &v1::Keyspace, table: &RouteTable) -> Result<KeyspaceState, Error> {
+        let ring = table.rings().find(|ring| ring.id().0 == keyspace.ring).map(|ring| ring.name());
+        let unnamed = if keyspace.ring == 0 { DEFAULT_RING } else { "" };
         let fence = (keyspace.fence != 0).then_some(keyspace.fence);
         Ok(KeyspaceState {
             info: parse_keyspace(keyspace)?,
             fence,
             change_log: !keyspace.change_log_off,
+            ring: ring.unwrap_or(unnamed).to_owned(),
         })
     }
 }
@@ -264,15 +272,21 @@ impl Admin {
         let list = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
         });
-        Ok(supported_keyspaces(&list.await?.keyspaces))
+        let keyspaces = list.await?.keyspaces;
+        Ok(supported_keyspaces(&keyspaces, &*self.table_for(&keyspaces).await))
     }
 
     /// Creates a keyspace and waits until this client can use it.
     pub async fn create_keyspace(&self, new: NewKeyspace) -> Result<KeyspaceInfo, Error> {
-        parse_keyspace(&self.create(new, false).await?)
+        parse_keyspace(&self.create(DEFAULT_RING, new, false).await?)
     }
 
-    async fn create(&self, new: NewKeyspace, change_log_off: bool) -> Result<v1::Keyspace, Error> {
+    async fn create(
+        &self,
+        ring: &str,
+        new: NewKeyspace,
+        change_log_off: bool,
+    ) -> Result<v1::Keyspace, Error> {
         limits::check_keyspace_name(&new.name)?;
         let history_ms = new.history.map_or(0, |history| history.as_millis() as u64);
         limits::check_history(history_ms)?;
@@ -283,6 +297,7 @@ impl Admin {
             has_history: new.history.is_some(),
             validate_only: new.validate_only,
             change_log_off,
+            ring: self.ring_field(ring).await?,
         };
         let deadline = Instant::now() + self.timeout();
         let created = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
@@ -429,8 +444,8 @@ fn parse_map(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
     ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(invalid_map)
 }
 
-fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceState> {
-    keyspaces.iter().filter_map(|wire| KeyspaceState::from_wire(wire).ok()).collect()
+fn supported_keyspaces(keyspaces: &[v1::Keyspace], table: &RouteTable) -> Vec<KeyspaceState> {
+    keyspaces.iter().filter_map(|wire| KeyspaceState::from_wire(wire, table).ok()).collect()
 }
 
 fn parse_keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
@@ -469,10 +484,8 @@ mod tests {
             ..Default::default()
         };
         let newer = v1::EntityRule { kind: None };
-        let keyspaces = supported_keyspaces(&[
-            named(1, "default", EntityRule::Whole.into()),
-            named(2, "newer", newer),
-        ]);
+        let keyspaces = [named(1, "default", EntityRule::Whole.into()), named(2, "newer", newer)];
+        let keyspaces = supported_keyspaces(&keyspaces, &RouteTable::default());
         assert_eq!(
             keyspaces.iter().map(|keyspace| &keyspace.info.name[..]).collect::<Vec<_>>(),
             ["default"]

@@ -1,11 +1,13 @@
-//! Chooses the nodes for a request that any node may serve and that is safe to repeat: a part of a
-//! scan or delete-range, the opening of a watch, or a snapshot.
+//! Chooses the nodes for a request that needs no leader and that is safe to repeat: a part of a
+//! scan or delete-range, the opening of a watch, or a snapshot. Only the nodes of its keyspace's
+//! ring get it, so it waits for a map that has the keyspace.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -16,6 +18,7 @@ use crate::error::Error;
 use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
 use crate::retry::Failure;
+use crate::route::NoRoute;
 
 /// Divisor from a request's timeout to that of its first attempt. Three attempts then fit, and the
 /// third gets half the time, enough for a 1 MiB page on any working disk.
@@ -32,6 +35,8 @@ pub(crate) struct AnyNode<'a> {
     timeout: Duration,
     /// Addresses that have failed, oldest first.
     failed_nodes: Vec<String>,
+    /// Whether maps were fetched to find the keyspace's ring.
+    has_looked_up: bool,
 }
 
 impl<'a> AnyNode<'a> {
@@ -41,9 +46,11 @@ impl<'a> AnyNode<'a> {
         effect: Effect,
         timeout: Duration,
     ) -> AnyNode<'a> {
-        watcher.budget.credit_call();
-        let attempts = Attempts::new(watcher, Target::AnyNode, effect, Instant::now() + timeout);
-        AnyNode { attempts, range, timeout, failed_nodes: Vec::new() }
+        let mut attempts =
+            Attempts::new(watcher, Target::AnyNode, effect, Instant::now() + timeout);
+        attempts.ring = watcher.routes.table().ring_of(&range.keyspace);
+        watcher.budget(attempts.ring).credit_call();
+        AnyNode { attempts, range, timeout, failed_nodes: Vec::new(), has_looked_up: false }
     }
 
     /// Calls `send` with one node after another, until it succeeds, an error is final, or the
@@ -79,13 +86,75 @@ impl<'a> AnyNode<'a> {
         }
         watcher.idleness.record_call(Instant::now());
         watcher.check_seeds(self.attempts.deadline).await.map_err(|fault| self.error(fault))?;
+        let pipeline = match preferred {
+            Some(pipeline) => Some(pipeline),
+            None => self.find_ring().await?,
+        };
+        self.begin_on(pipeline)
+    }
+
+    /// Counts an attempt on `pipeline`, or else on the best node.
+    fn begin_on(
+        &mut self,
+        pipeline: Option<Arc<Pipeline>>,
+    ) -> Result<(Arc<Pipeline>, Duration), Error> {
         self.attempts.count = self.attempts.count.saturating_add(1);
-        let pipeline = preferred.or_else(|| self.choose_node()).ok_or_else(|| {
+        let pipeline = pipeline.or_else(|| self.choose_node()).ok_or_else(|| {
             let fault = Fault::new(Reason::Unreachable, "no node is known");
             self.error(fault.with_outcome(Outcome::NotApplied))
         })?;
         self.attempts.refusals.begin_attempt(pipeline.connection().generation());
-        Ok((pipeline, time_limit(watcher.attempt_timeout(), self.timeout, self.attempts.count)))
+        let attempt_timeout = self.attempts.watcher.attempt_timeout();
+        Ok((pipeline, time_limit(attempt_timeout, self.timeout, self.attempts.count)))
+    }
+
+    /// Looks up the keyspace's ring. Returns a node if that belongs to no cluster, and will say so.
+    async fn find_ring(&mut self) -> Result<Option<Arc<Pipeline>>, Error> {
+        let (watcher, keyspace) = (self.attempts.watcher, self.range.keyspace.as_str());
+        if !watcher.routes.table().is_ready()
+            && let Some(empty) = self.fetch_first_map().await?
+        {
+            return Ok(Some(empty));
+        }
+        let mut lookup = Ok(());
+        if watcher.routes.table().ring_of(keyspace).is_none() && !self.has_looked_up {
+            self.has_looked_up = true;
+            lookup = Box::pin(watcher.look_up_keyspace(keyspace, self.attempts.deadline)).await;
+        }
+        let table = watcher.routes.table();
+        self.attempts.ring = table.ring_of(keyspace);
+        // With one ring, any node may judge a keyspace that the map lacks.
+        if self.attempts.ring.is_some() || !table.has_rings() {
+            return Ok(None);
+        }
+        lookup.map_err(|fault| self.error(fault))?;
+        let missing = table.route(keyspace, b"").err().unwrap_or(NoRoute::UnknownKeyspace);
+        Err(self.error(table.fault_of(missing, keyspace)))
+    }
+
+    /// Asks for a map in place of the request, until there is one or a node has no cluster.
+    fn fetch_first_map(&mut self) -> BoxFuture<'_, Result<Option<Arc<Pipeline>>, Error>> {
+        Box::pin(async move {
+            let watcher = self.attempts.watcher;
+            while !watcher.routes.table().is_ready() {
+                if watcher.pool.is_closed() {
+                    return Err(closed_error());
+                }
+                let (pipeline, limit) = self.begin_on(None)?;
+                let address = pipeline.connection().address();
+                let until = self.attempts.deadline.min(Instant::now() + limit);
+                let Err(status) = watcher.fetch(address, until).await else {
+                    // The request itself continues this attempt.
+                    self.attempts.count -= 1;
+                    return Ok((!watcher.routes.table().is_ready()).then_some(pipeline));
+                };
+                let fault = fault_of(&status, address).with_outcome(Outcome::NotApplied);
+                let mut failed = AttemptError::from(fault);
+                failed.cut_short = Instant::now() >= self.attempts.deadline;
+                self.back_off(address, failed).await?;
+            }
+            Ok(None)
+        })
     }
 
     /// Waits before the next attempt, or returns the request's error.
@@ -122,8 +191,8 @@ impl<'a> AnyNode<'a> {
         Ok(())
     }
 
-    /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
-    /// come later, oldest failure first; nodes that are down come last.
+    /// Picks the leader for a single-entity range, otherwise any node of the ring. Nodes that
+    /// failed this call come later, oldest failure first; nodes that are down come last.
     fn choose_node(&self) -> Option<Arc<Pipeline>> {
         let watcher = self.attempts.watcher;
         let table = watcher.routes.table();
@@ -131,7 +200,7 @@ impl<'a> AnyNode<'a> {
         let leader = leader.and_then(|node| table.address(node)).map(str::to_owned);
         let leader = leader.filter(|address| watcher.pool.is_usable(address));
         let mut candidates: Vec<String> = leader.into_iter().collect();
-        candidates.extend(watcher.candidates());
+        candidates.extend(watcher.candidates_in(self.attempts.ring));
         let proven = watcher.proven();
         candidates.sort_by_key(|address| {
             let rank = self.failed_nodes.iter().position(|failed| failed == address);

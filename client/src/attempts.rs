@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::shard_map::RingId;
 use tokio::time::Instant;
 
 use crate::map_watcher::MapWatcher;
@@ -55,6 +56,8 @@ pub(crate) struct AttemptError {
 pub(crate) struct Attempts<'a> {
     pub(crate) watcher: &'a MapWatcher,
     target: Target,
+    /// The ring whose keys the call carries, once that is known. Only its nodes get an attempt.
+    pub(crate) ring: Option<RingId>,
     pub(crate) effect: Effect,
     pub(crate) deadline: Instant,
     /// Attempts sent so far.
@@ -96,6 +99,7 @@ impl<'a> Attempts<'a> {
         Attempts {
             watcher,
             target,
+            ring: None,
             effect,
             deadline,
             count: 0,
@@ -117,7 +121,7 @@ impl<'a> Attempts<'a> {
         self.track_doubt(&failed);
         let is_final = match failed.failure {
             Failure::Unauthenticated => {
-                !self.refusals.record(self.watcher, address, self.deadline).await
+                !self.refusals.record(self.watcher, self.ring, address, self.deadline).await
             }
             _ => self.effect == Effect::Change && self.unresolved,
         };
@@ -159,7 +163,7 @@ impl<'a> Attempts<'a> {
     }
 
     fn pay_for_retry(&mut self, address: &str, failed: &AttemptError) -> Option<RetryStep> {
-        let (now, budget) = (Instant::now(), &self.watcher.budget);
+        let (now, budget) = (Instant::now(), self.watcher.budget(self.ring));
         let delay = Some(Duration::from_millis(failed.fault.retry_after_ms));
         let delay = delay.filter(|delay| !delay.is_zero());
         let (fast_retries, retry_after) = match self.target {

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::ring::position;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use parking_lot::Mutex;
@@ -32,10 +31,10 @@ pub(crate) struct BusyEntities(Mutex<VecDeque<EntityHash>>);
 
 impl<'a> Entity<'a> {
     /// Takes the keyspace as a request names it: perhaps empty, or with a fence.
-    pub(crate) fn new(requested: &'a str, bytes: &'a [u8]) -> Entity<'a> {
+    pub(crate) fn new(requested: &'a str, is_queue: bool, bytes: &'a [u8]) -> Entity<'a> {
         let name = requested.split_once('@').map_or(requested, |(name, _)| name);
         let keyspace = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
-        Entity { is_no_queue: keyspace != QUEUES, keyspace, bytes }
+        Entity { is_no_queue: !is_queue, keyspace, bytes }
     }
 
     pub(crate) fn hashed(&self) -> EntityHash {
@@ -82,7 +81,8 @@ mod tests {
     #[test]
     fn the_home_is_the_smallest_busy_entity_that_is_written() {
         let items = [("", "b"), ("queues", "z/"), ("cart@7", "z"), ("default", "a"), ("", "b")];
-        let items = items.map(|(keyspace, bytes)| Entity::new(keyspace, bytes.as_bytes()));
+        let items = items
+            .map(|(keyspace, bytes)| Entity::new(keyspace, keyspace == "queues", bytes.as_bytes()));
         let busy = BusyEntities::default();
         let home_after = |named: &[u32]| {
             busy.learn(&items.map(|entity| entity.hashed()), named);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
@@ -17,7 +18,7 @@ use crate::range::DeleteRange;
 use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, SessionMark};
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Reach, Snapshot};
 use crate::stats::Stats;
 use crate::topology::ShardId;
 use crate::watch::Watch;
@@ -42,7 +43,7 @@ pub struct Client {
 /// A handle to one keyspace. Cheap to clone.
 #[derive(Clone)]
 pub struct Keyspace {
-    context: CallContext,
+    pub(crate) context: CallContext,
 }
 
 impl Client {
@@ -208,7 +209,7 @@ impl Client {
 
     /// Fixes one version for reads of any keys and keyspaces. Every shard needs a quorum.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        Snapshot::take(self.default.context.clone()).await
+        Snapshot::take(self.default.context.clone(), Reach::AllRings).await
     }
 
     /// Returns the context of calls on a keyspace.
@@ -286,7 +287,7 @@ impl Keyspace {
     }
 
     /// Applies operations on any keys and keyspaces atomically, or none if a condition fails.
-    /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs.
+    /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs and limits.
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         Batch::new(self.context.clone(), operations)
     }
@@ -311,6 +312,18 @@ impl Keyspace {
     /// Streams the changes of a range: `watch("a".."b")`, `watch(..).prefix("user/42/")`.
     pub fn watch(&self, range: impl KeyRange) -> Watch {
         Watch::new(self.context.clone(), range)
+    }
+
+    /// Like [`Client::snapshot`], for reads of this keyspace and the others of its ring. It waits
+    /// for no other ring.
+    pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        Snapshot::take(self.context.clone(), Reach::OwnRing).await
+    }
+
+    /// Returns the handle of the whole client, with this one's defaults for reads.
+    pub(crate) fn client(&self) -> Client {
+        let keyspace = Arc::from(DEFAULT_KEYSPACE_NAME);
+        Client { default: Keyspace { context: CallContext { keyspace, ..self.context.clone() } } }
     }
 
     /// Returns the context of calls whose reads must be current, whatever the handle's default.

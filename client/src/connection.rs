@@ -312,6 +312,8 @@ impl Interceptor for CallHeaders {
             let value = AsciiMetadataValue::from_static("1");
             request.metadata_mut().insert(coracle_proto::cluster::ANY_ROLE, value);
         }
+        let value = AsciiMetadataValue::from_static("1");
+        request.metadata_mut().insert(coracle_proto::cluster::RINGS, value);
         self.cluster.call(request)
     }
 }
@@ -456,7 +458,12 @@ impl Connection {
 
     /// Returns whether the node has ever responded.
     pub(crate) fn has_responded(&self) -> bool {
-        self.health.lock().last_response().is_some()
+        self.last_response().is_some()
+    }
+
+    /// Returns when the node last responded.
+    pub(crate) fn last_response(&self) -> Option<Instant> {
+        self.health.lock().last_response()
     }
 
     /// Completes when the node is next marked down.

@@ -147,7 +147,7 @@ impl Driver {
 
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        self.count_call();
+        Counters::add(&self.counters.calls);
         let mut retry_loop = RetryLoop::new(self, call, Instant::now());
         let cache = self.cache.as_ref();
         let _write = cache
@@ -160,11 +160,6 @@ impl Driver {
             span.fail(error.reason(), &format!("{:?}", error.kind()));
         }
         result
-    }
-
-    fn count_call(&self) {
-        self.watcher.budget.credit_call();
-        Counters::add(&self.counters.calls);
     }
 
     /// Runs a task until it ends, the client is closed, or its last handle is dropped.
@@ -287,6 +282,9 @@ impl<'a> RetryLoop<'a> {
                 return Err(self.give_up(ErrorKind::Closed, "the client has been closed"));
             }
             let route = self.route().await?;
+            if self.attempts.ring.replace(route.ring).is_none() {
+                self.driver.watcher.budget(self.attempts.ring).credit_call();
+            }
             let now = Instant::now();
             self.driver.watcher.idleness.record_call(now);
             if now >= self.attempts.deadline {
@@ -334,7 +332,7 @@ impl<'a> RetryLoop<'a> {
         let node =
             self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
         let address = node.and_then(|node| table.address(node));
-        let pipeline = address.and_then(|address| watcher.pipeline_towards(address));
+        let pipeline = address.and_then(|address| watcher.pipeline_towards(route.ring, address));
         let (Some(node), Some(pipeline)) = (node, pipeline) else {
             let message = match node {
                 Some(node) => format!("the address of node {node} is not known"),

@@ -148,6 +148,11 @@ impl Error {
         self.fault().is_some_and(|fault| fault.reason == Reason::TransactionAborted)
     }
 
+    /// Returns whether a batch was refused because it spans rings.
+    pub(crate) fn is_cross_ring(&self) -> bool {
+        self.fault().is_some_and(|fault| fault.reason == Reason::CrossRing)
+    }
+
     /// Words the abort of a commit for the caller, who chooses no request ids. A shard that has not
     /// answered is no conflict. Leaves other errors as they are.
     pub(crate) fn explain_abort(self) -> Error {
@@ -244,7 +249,7 @@ impl Error {
 impl ErrorKind {
     pub(crate) fn of(reason: Reason) -> ErrorKind {
         match reason {
-            Reason::InvalidArgument => ErrorKind::InvalidArgument,
+            Reason::InvalidArgument | Reason::CrossRing => ErrorKind::InvalidArgument,
             Reason::TooLarge => ErrorKind::TooLarge,
             Reason::CrossEntity => ErrorKind::CrossEntity,
             Reason::UnknownKeyspace | Reason::UnknownShard | Reason::UnknownNode => {

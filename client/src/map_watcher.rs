@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use coracle_proto::limits::RINGS_MAX;
 use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::shard_map::{DEFAULT_RING_ID, RingId};
 use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
 use futures_util::future::join;
 use parking_lot::{Mutex, RwLock};
@@ -74,7 +76,8 @@ pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,
     pub(crate) pool: Pool,
     pub(crate) session: Arc<Session>,
-    pub(crate) budget: RetryBudget,
+    /// By the place of a ring in the map, so that an outage of one leaves the others their retries.
+    budgets: [RetryBudget; RINGS_MAX],
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
@@ -121,7 +124,7 @@ impl MapWatcher {
             routes: Routes::new(),
             pool,
             session,
-            budget: RetryBudget::new(Instant::now()),
+            budgets: std::array::from_fn(|_| RetryBudget::new(Instant::now())),
             era: RwLock::default(),
             seeds,
             seed_check: SeedCheck::default(),
@@ -143,7 +146,7 @@ impl MapWatcher {
     /// Binds a new watcher to an earlier client's cluster.
     pub(crate) fn rejoin(&mut self, cluster: KnownCluster) {
         self.session.set_cluster(&cluster.id);
-        // Scans and delete-ranges do not wait for a map.
+        // Admin calls do not wait for a map.
         self.pool.dialer().cluster_header().set(&cluster.id);
         self.earlier = Some(cluster);
     }
@@ -178,6 +181,15 @@ impl MapWatcher {
         self.session.renew_ids(self.random_bits().max(1));
     }
 
+    /// Returns a ring's retry budget. Calls that concern no ring use that of `default`.
+    pub(crate) fn budget(&self, ring: Option<RingId>) -> &RetryBudget {
+        let Some(ring) = ring.filter(|ring| *ring != DEFAULT_RING_ID) else {
+            return &self.budgets[0];
+        };
+        let place = self.routes.borrow_table().rings().position(|it| it.id() == ring);
+        &self.budgets[place.unwrap_or(0) % RINGS_MAX]
+    }
+
     /// Returns all addresses to try, starting at a random one. Those of other regions come later,
     /// then nodes that are down, and last the seeds that are missing from the map, unless they have
     /// responded. Behind a firewall, addresses that have responded come first.
@@ -196,7 +208,7 @@ impl MapWatcher {
             let others = earlier.addresses.iter().filter(|address| !self.seeds.contains(address));
             candidates.extend(rotate_randomly(others.cloned().collect()));
         }
-        let region = self.distance.region.as_deref();
+        let region = self.distance.region.as_deref().or_else(|| self.likely_region(&table));
         let is_abroad = |address: &str| region.is_some() && table.region_at(address) != region;
         let proven = self.proven();
         let unreached = self.pool.addresses(|it| !it.is_usable() && !it.has_responded());
@@ -207,6 +219,24 @@ impl MapWatcher {
             (!is_healthy, has_firewall && !is_proven, is_abroad(address))
         });
         candidates
+    }
+
+    /// Returns the [`MapWatcher::candidates`] that may see the keys of `ring`; all without one.
+    pub(crate) fn candidates_in(&self, ring: Option<RingId>) -> Vec<String> {
+        let (mut candidates, table) = (self.candidates(), self.routes.table());
+        candidates.retain(|address| ring.is_none_or(|ring| table.is_in_ring(ring, address)));
+        candidates
+    }
+
+    /// Returns the region of the node that has responded last, if there are several rings. A client
+    /// that names no region then asks no node behind a cut link while its own ring serves it.
+    fn likely_region<'a>(&self, table: &'a RouteTable) -> Option<&'a str> {
+        if !table.has_rings() {
+            return None;
+        }
+        let is_in_a_ring =
+            |address: &str| table.rings().any(|it| table.is_in_ring(it.id(), address));
+        table.region_at(&self.pool.last_to_respond(is_in_a_ring)?)
     }
 
     /// Returns the wait for one node, which allows for the distance unless the user has set it.
@@ -226,16 +256,17 @@ impl MapWatcher {
     }
 
     /// Returns the pipeline to the node at `address`. While that node is unreachable, returns
-    /// another, if possible one that has responded: any node forwards a request.
-    pub(crate) fn pipeline_towards(&self, address: &str) -> Option<Arc<Pipeline>> {
+    /// another of the `ring`, if possible one that has responded: any node forwards a request.
+    pub(crate) fn pipeline_towards(&self, ring: RingId, address: &str) -> Option<Arc<Pipeline>> {
         let direct = self.pool.get(address)?;
         if direct.connection().is_usable() {
             return Some(direct);
         }
-        let proven = self.proven();
+        let (mut proven, table) = (self.proven(), self.routes.table());
+        proven.retain(|other| table.is_in_ring(ring, other));
         let other = match proven.get((self.random() * proven.len() as f64) as usize) {
             Some(other) => Some(other.clone()),
-            None => self.candidates().into_iter().find(|other| self.pool.is_usable(other)),
+            None => self.candidates_in(Some(ring)).into_iter().find(|it| self.pool.is_usable(it)),
         };
         other.and_then(|other| self.pool.get(&other)).or(Some(direct))
     }

@@ -1,9 +1,9 @@
 //! Provides work queues: tasks that one worker at a time takes, until one finishes them.
 //!
-//! A queue is one entity of the keyspace `queues`, so it lives on one shard. A task is a key that
-//! begins with its due time. Taking it moves it to the end of its visibility timeout, so the task
-//! of a dead worker comes due by itself. The queue's leader hands out each task at least once, in
-//! the order of their due times.
+//! A queue is one entity of the keyspace `queues`, or `queues-RING` in another ring than
+//! `default`, so it lives on one shard. A task is a key that begins with its due time. Taking it
+//! moves it to the end of its visibility timeout, so the task of a dead worker comes due by itself.
+//! The queue's leader hands out each task at least once, in the order of their due times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use futures_util::future::try_join_all;
 use prost::Message;
 
 use crate::answer::Version;
-use crate::client::Client;
+use crate::client::{Client, Keyspace};
 use crate::error::Error;
 use crate::request::Operation;
 
@@ -45,7 +45,9 @@ const RETRIED_AT_ONCE: u64 = 128;
 /// A handle to a queue. Keep it or clone it: it remembers whether tasks are waiting.
 #[derive(Clone)]
 pub struct Queue {
-    tasks: Tasks,
+    /// A keyspace of the queue's ring.
+    owner: Keyspace,
+    name: Arc<str>,
     visibility_timeout: Duration,
     retries: Retries,
     /// See [`Queue::with_own_moves`].
@@ -101,8 +103,22 @@ pub struct QueueInfo {
 impl Client {
     /// Returns a handle to a queue. The name is `[a-z0-9_-]{1,64}`, and is checked on use.
     pub fn queue(&self, name: impl Into<String>) -> Queue {
+        self.default.queue(name)
+    }
+
+    /// Lists the queues that were created or have tasks, by name. Reads the key of every task.
+    pub async fn queues(&self) -> Result<Vec<QueueInfo>, Error> {
+        self.default.queues().await
+    }
+}
+
+impl Keyspace {
+    /// Like [`Client::queue`], for a queue in this keyspace's ring. All keyspaces of a ring share
+    /// its queues, and those of [`Client`] are in the ring `default`.
+    pub fn queue(&self, name: impl Into<String>) -> Queue {
         Queue {
-            tasks: Tasks::new(self, &name.into()),
+            owner: self.clone(),
+            name: Arc::from(name.into()),
             visibility_timeout: Duration::from_millis(LEASE_MS_DEFAULT),
             retries: Retries::default(),
             avoids_calls: false,
@@ -111,9 +127,11 @@ impl Client {
         }
     }
 
-    /// Lists the queues that were created or have tasks, by name. Reads the key of every task.
+    /// Like [`Client::queues`], for the queues in this keyspace's ring.
     pub async fn queues(&self) -> Result<Vec<QueueInfo>, Error> {
-        count(self, String::new()).await.map_err(explain)
+        count(&store::locate(self, QUEUES).await?, String::new())
+            .await
+            .map_err(|error| store::explain(error, "queue", self))
     }
 }
 
@@ -144,8 +162,8 @@ impl Queue {
     /// Creates the queue unless it exists. The first queue of a cluster also creates the keyspace
     /// `queues`, which needs the role `operate`.
     pub async fn create(&self) -> Result<(), Error> {
-        let tasks = self.tasks()?;
-        store::create(&tasks.client, QUEUES).await?;
+        let tasks = &self.tasks().await?;
+        store::create(&self.owner, QUEUES).await?;
         tasks.keyspace.put(QueueKey::Created.encode(&tasks.queue), "").await?;
         Ok(())
     }
@@ -172,18 +190,20 @@ impl Queue {
         body: Bytes,
         delay: Duration,
     ) -> Result<TaskId, Error> {
-        let tasks = self.tasks()?;
-        let (created_ms, id) = tasks.driver.next_push(tasks.now_ms().await.map_err(explain)?);
+        let tasks = &self.tasks().await?;
+        let (created_ms, id) =
+            tasks.driver.next_push(tasks.now_ms().await.map_err(self.explain())?);
         let key = QueueKey::Due(after(created_ms, store::millis(delay)), id).encode(&tasks.queue);
-        tasks.keyspace.put(key, new_record(body, created_ms)).await.map_err(explain)?;
+        tasks.keyspace.put(key, new_record(body, created_ms)).await.map_err(self.explain())?;
         Ok(TaskId(id))
     }
 
     /// Returns up to `limit` tasks that are not dead, by due time, without taking them.
     pub async fn peek(&self, limit: usize) -> Result<Vec<WaitingTask>, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let scan = tasks.keyspace.scan(..).prefix(format!("{}/due/", tasks.queue));
-        let (entries, _) = store::read_all(scan.limit(limit as u64)).await.map_err(explain)?;
+        let (entries, _) =
+            store::read_all(scan.limit(limit as u64)).await.map_err(self.explain())?;
         let waiting = entries.into_iter().filter_map(|entry| {
             let (due_ms, id) = parse_due(&entry.key)?;
             let v1::TaskRecord { body, attempts, created_ms, .. } = decode(entry.value);
@@ -194,9 +214,10 @@ impl Queue {
 
     /// Returns up to `limit` dead tasks, by id.
     pub async fn dead(&self, limit: usize) -> Result<Vec<DeadTask>, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let scan = tasks.keyspace.scan(..).prefix(format!("{}/dead/", tasks.queue));
-        let (entries, _) = store::read_all(scan.limit(limit as u64)).await.map_err(explain)?;
+        let (entries, _) =
+            store::read_all(scan.limit(limit as u64)).await.map_err(self.explain())?;
         let dead = entries.into_iter().filter_map(|entry| {
             let (_, QueueKey::Dead(id)) = QueueKey::parse(&entry.key)? else { return None };
             let v1::TaskRecord { body, attempts, created_ms, .. } = decode(entry.value);
@@ -207,9 +228,9 @@ impl Queue {
 
     /// Makes a dead task due now, with all its attempts. Returns false if no such task is dead.
     pub async fn retry_dead(&self, id: TaskId) -> Result<bool, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let dead = QueueKey::Dead(id.0).encode(&tasks.queue);
-        let Some(entry) = tasks.keyspace.get(dead.clone()).await.map_err(explain)? else {
+        let Some(entry) = tasks.keyspace.get(dead.clone()).await.map_err(self.explain())? else {
             return Ok(false);
         };
         revive(tasks, dead, entry.value, entry.version).await
@@ -218,13 +239,13 @@ impl Queue {
     /// Retries each task that is dead now once, and returns their number. A task that dies
     /// meanwhile stays dead. After an error, some may have been retried.
     pub async fn retry_all_dead(&self) -> Result<u64, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let (mut start, mut began, mut retried) = (Bytes::new(), None, 0);
         loop {
             // Each scan has a version of its own, so the run can outlast the keyspace's history.
             let scan = tasks.keyspace.scan(start..).prefix(format!("{}/dead/", tasks.queue));
             let scan = scan.limit(RETRIED_AT_ONCE);
-            let (entries, version) = store::read_all(scan).await.map_err(explain)?;
+            let (entries, version) = store::read_all(scan).await.map_err(self.explain())?;
             let Some(last) = entries.last() else { return Ok(retried) };
             start = [&last.key[..], b"\0"].concat().into();
             let began = *began.get_or_insert(version);
@@ -236,9 +257,9 @@ impl Queue {
 
     /// Deletes a dead task. Returns false if no such task is dead.
     pub async fn discard_dead(&self, id: TaskId) -> Result<bool, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let dead = QueueKey::Dead(id.0).encode(&tasks.queue);
-        let Some(entry) = tasks.keyspace.get(dead.clone()).await.map_err(explain)? else {
+        let Some(entry) = tasks.keyspace.get(dead.clone()).await.map_err(self.explain())? else {
             return Ok(false);
         };
         Ok(tasks.keyspace.delete(dead).if_version(entry.version).await?.is_applied())
@@ -263,21 +284,30 @@ impl Queue {
 
     /// Counts the tasks, by reading all their keys.
     pub async fn info(&self) -> Result<QueueInfo, Error> {
-        let Tasks { client, queue, .. } = self.tasks()?;
-        let info = count(client, format!("{queue}/")).await.map_err(explain)?.pop();
+        let Tasks { keyspace, queue, .. } = self.tasks().await?;
+        let info = count(&keyspace, format!("{queue}/")).await.map_err(self.explain())?.pop();
         Ok(info.unwrap_or_else(|| QueueInfo { name: queue.to_string(), ..Default::default() }))
     }
 
     /// Deletes the keys that continue with `part` after the queue's name, and returns their number.
     async fn delete_keys(&self, part: &str) -> Result<u64, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let range = tasks.keyspace.delete_range(..).prefix(format!("{}/{part}", tasks.queue));
-        Ok(range.await.map_err(explain)?.deleted)
+        Ok(range.await.map_err(self.explain())?.deleted)
     }
 
-    fn tasks(&self) -> Result<&Tasks, Error> {
-        store::check_name("queue", &self.tasks.queue, NAME_MAX)?;
-        Ok(&self.tasks)
+    async fn tasks(&self) -> Result<Tasks, Error> {
+        self.check_name()?;
+        Tasks::locate(&self.owner, self.name.clone()).await
+    }
+
+    /// Returns the function that adds the remedy to the error for a missing keyspace.
+    fn explain(&self) -> impl Fn(Error) -> Error {
+        |error| store::explain(error, "queue", &self.owner)
+    }
+
+    fn check_name(&self) -> Result<(), Error> {
+        store::check_name("queue", &self.name, NAME_MAX)
     }
 }
 
@@ -297,8 +327,7 @@ fn decode(value: Bytes) -> v1::TaskRecord {
 }
 
 /// Counts the tasks of the queues whose keys have this prefix.
-async fn count(client: &Client, prefix: String) -> Result<Vec<QueueInfo>, Error> {
-    let keyspace = store::open(client, QUEUES);
+async fn count(keyspace: &Keyspace, prefix: String) -> Result<Vec<QueueInfo>, Error> {
     let mut pages = keyspace.scan(..).prefix(prefix).keys_only().pages_to_end();
     let mut queues: BTreeMap<String, QueueInfo> = BTreeMap::new();
     while let Some(page) = pages.try_next().await? {
@@ -314,8 +343,4 @@ async fn count(client: &Client, prefix: String) -> Result<Vec<QueueInfo>, Error>
         }
     }
     Ok(queues.into_iter().map(|(name, info)| QueueInfo { name, ..info }).collect())
-}
-
-fn explain(error: Error) -> Error {
-    store::explain(error, "queue")
 }

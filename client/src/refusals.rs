@@ -1,6 +1,7 @@
 //! Decides how a call goes on after `UNAUTHENTICATED`: with renewed credentials, on another node,
 //! or not at all.
 
+use coracle_proto::shard_map::RingId;
 use tokio::time::Instant;
 
 use crate::map_watcher::MapWatcher;
@@ -39,6 +40,7 @@ impl Refusals {
     pub(crate) async fn record(
         &mut self,
         watcher: &MapWatcher,
+        ring: Option<RingId>,
         address: &str,
         deadline: Instant,
     ) -> bool {
@@ -51,7 +53,7 @@ impl Refusals {
         let table = watcher.routes.table();
         let is_untried =
             |other: &String| !self.contains(other) && watcher.is_healthy(&table, other);
-        let other = watcher.candidates().into_iter().find(is_untried);
+        let other = watcher.candidates_in(ring).into_iter().find(is_untried);
         if other.is_some() && self.addresses.len() < REFUSALS_MAX {
             dialer.request_read();
             self.next = other;

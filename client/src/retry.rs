@@ -78,6 +78,7 @@ impl Failure {
             Reason::InvalidArgument
             | Reason::TooLarge
             | Reason::CrossEntity
+            | Reason::CrossRing
             | Reason::UnknownKeyspace
             | Reason::KeyspaceExists
             | Reason::UnknownShard

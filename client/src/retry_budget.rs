@@ -1,5 +1,6 @@
-//! Implements the retry budget: a token bucket, shared by all calls of a client, that limits
-//! retries to a fraction of the traffic under overload. `retry` decides which retries cost a token.
+//! Implements the retry budget: a token bucket, shared by a client's calls to one ring, that
+//! limits retries to a fraction of the traffic under overload. `retry` decides which retries cost a
+//! token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

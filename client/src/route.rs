@@ -1,13 +1,13 @@
 //! Caches the shard map and known leaders in an immutable, atomically swapped table, and finds the
 //! shard and node for a key. `map_watcher` fetches the maps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{self, ReplicaRole, ShardMap};
+use coracle_proto::shard_map::{self, ReplicaRole, RingId, ShardMap};
 use coracle_proto::v1;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use crate::replica_selector::ReadableReplica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
 mod delta;
+mod rings;
 
 /// The route cache. Readers load the current table without a lock.
 pub(crate) struct Routes {
@@ -44,6 +45,8 @@ pub(crate) struct RouteTable {
     epochs: BTreeMap<ShardId, u64>,
     /// Addresses of the nodes that have not left the cluster.
     addresses: BTreeMap<NodeId, String>,
+    /// The addresses of each ring's nodes; empty while the map has only one ring.
+    ring_addresses: Arc<BTreeMap<RingId, BTreeSet<String>>>,
     maps_received: u64,
 }
 
@@ -60,6 +63,7 @@ pub(crate) struct Leader {
 pub(crate) struct Route {
     /// The map that the route came from.
     pub(crate) map: Arc<ShardMap>,
+    pub(crate) ring: RingId,
     pub(crate) shard: ShardId,
     pub(crate) epoch: u64,
     pub(crate) leader: Leader,
@@ -260,6 +264,7 @@ impl RouteTable {
             self.epochs.retain(|shard, epoch| {
                 map.shard(*shard).is_some_and(|shard| shard.epoch.0 < *epoch)
             });
+            self.ring_addresses = Arc::new(rings::addresses_by_ring(&map));
             self.map = Some(Arc::new(map));
         }
     }
@@ -315,6 +320,18 @@ impl RouteTable {
         }
         let message = "the cluster is closed until its restore, which may create the keyspace";
         Fault::new(Reason::KeyspaceClosed, message).with_outcome(fault.outcome)
+    }
+
+    /// Returns the error of a call whose keyspace a current map cannot route.
+    pub(crate) fn fault_of(&self, missing: NoRoute, keyspace: &str) -> Fault {
+        if missing == NoRoute::UnsupportedKeyspace {
+            let message = format!(
+                "keyspace {keyspace:?} is of a kind unknown to this client: update the client"
+            );
+            return Fault::new(Reason::Unsupported, message);
+        }
+        let message = format!("no keyspace {keyspace:?}: check the name, or create it");
+        self.closed_if_awaited(Fault::new(Reason::UnknownKeyspace, message))
     }
 
     /// Returns whether the map is newer than `epoch` and accepts the fence in `name`, or its lack.
@@ -377,6 +394,7 @@ impl RouteTable {
         let reported = self.epochs.get(&shard.id).copied().unwrap_or(0);
         Route {
             map: map.clone(),
+            ring: shard.ring,
             shard: shard.id,
             epoch: shard.epoch.0.max(reported),
             leader: self.leader(shard.id),

@@ -1,4 +1,4 @@
-//! Fixes one version on all shards, and reads any keys and keyspaces at it.
+//! Fixes one version on all shards of some rings, and reads any keys and keyspaces at it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,10 +14,14 @@ use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::request::{CallContext, Get, MultiGet};
+use crate::route::RouteTable;
 use crate::scan::{KeyRange, Scan};
 
 /// The state of the whole cluster at one version. It includes every write acknowledged before
 /// [`Client::snapshot`](crate::Client::snapshot) was called, and none that began after it returned.
+///
+/// One from [`Keyspace::snapshot`](crate::Keyspace::snapshot) promises that only for the keyspaces
+/// of one ring.
 ///
 /// It holds nothing on the nodes. Once its version is older than a keyspace's history, reads there
 /// fail with [`ErrorKind::VersionGone`](crate::ErrorKind::VersionGone). Cheap to clone.
@@ -27,15 +31,29 @@ pub struct Snapshot {
     version: Version,
 }
 
+/// The rings on which a snapshot fixes its version.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Reach {
+    AllRings,
+    /// That of the call's keyspace.
+    OwnRing,
+}
+
 impl Snapshot {
-    /// Asks any node to fix a version.
-    pub(crate) fn take(context: CallContext) -> BoxFuture<'static, Result<Snapshot, Error>> {
+    /// Asks a node of the keyspace's ring to fix a version.
+    pub(crate) fn take(
+        context: CallContext,
+        reach: Reach,
+    ) -> BoxFuture<'static, Result<Snapshot, Error>> {
         Box::pin(async move {
-            let (driver, range) = (context.driver.clone(), v1::ScanRequest::default());
+            let (driver, keyspace) = (context.driver.clone(), context.keyspace.to_string());
+            let range = v1::ScanRequest { keyspace, ..Default::default() };
             let timeout = context.timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
             let mut nodes = AnyNode::new(&driver.watcher, &range, Effect::Read, timeout);
-            let taking = nodes.run("snapshot", |pipeline: Arc<Pipeline>| async move {
-                pipeline.connection().feed().snapshot(v1::SnapshotRequest {}).await
+            let taking = nodes.run("snapshot", |pipeline: Arc<Pipeline>| {
+                let rings = ring_names(&driver.watcher.routes.table(), &range.keyspace, reach);
+                let request = v1::SnapshotRequest { rings };
+                async move { pipeline.connection().feed().snapshot(request).await }
             });
             let response = driver.stop_token().run_until_cancelled_owned(taking).await;
             let version = Version(response.ok_or_else(closed_error)??.into_inner().version);
@@ -71,6 +89,13 @@ impl Snapshot {
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         Scan::new(self.context.clone(), range).at(self.version)
     }
+}
+
+/// Returns the rings that a request names: none while there is only one.
+fn ring_names(table: &RouteTable, keyspace: &str, reach: Reach) -> Vec<String> {
+    let own = table.ring_of(keyspace);
+    let rings = table.rings().filter(|ring| reach == Reach::AllRings || Some(ring.id()) == own);
+    rings.filter(|_| table.has_rings()).map(|ring| ring.name().to_owned()).collect()
 }
 
 impl fmt::Debug for Snapshot {

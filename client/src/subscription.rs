@@ -4,7 +4,8 @@
 //! A subscription is one entity of the keyspace `subscriptions`: its settings, a key with a TTL for
 //! each member, and for each of the ring's 64 partitions its owner and cursors. Members write a
 //! partition only by `if_version`, so one that has lost it cannot acknowledge. Nodes read the
-//! cursors, and keep the changes above them.
+//! cursors, and keep the changes above them. In another ring than `default`, the keyspace is
+//! `subscriptions-RING`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use coracle_proto::feed_keys::{
     self, PARTITIONS, QUEUES, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey,
     parse_subscription_key, subscription_key,
 };
-use coracle_proto::{formats, limits, v1};
+use coracle_proto::{formats, limits, rings, v1};
 use futures_util::future::BoxFuture;
 use prost::Message as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -60,6 +61,8 @@ const ANNOUNCE_CHECKS_MAX: u64 = 8;
 #[derive(Clone)]
 pub struct Subscription {
     client: Client,
+    /// A keyspace of the subscription's ring.
+    owner: Keyspace,
     name: String,
 }
 
@@ -113,18 +116,36 @@ pub struct SubscriptionState {
 impl Client {
     /// Returns a handle to a subscription. The name is `[a-z0-9_-]{1,57}`, and is checked on use.
     pub fn subscribe(&self, name: impl Into<String>) -> Subscription {
-        Subscription { client: self.clone(), name: name.into() }
+        self.default.subscribe(name)
     }
 
     /// Lists the subscriptions by name.
+    pub async fn subscriptions(&self) -> Result<Vec<SubscriptionInfo>, Error> {
+        self.default.subscriptions().await
+    }
+
+    /// Like [`Client::subscriptions`], with all settings and states.
+    pub async fn subscription_states(&self) -> Result<Vec<SubscriptionState>, Error> {
+        self.default.subscription_states().await
+    }
+}
+
+impl Keyspace {
+    /// Like [`Client::subscribe`], for a subscription in this keyspace's ring. It can deliver the
+    /// changes of any keyspace of that ring. Those of [`Client`] are in the ring `default`.
+    pub fn subscribe(&self, name: impl Into<String>) -> Subscription {
+        Subscription { client: self.client(), owner: self.clone(), name: name.into() }
+    }
+
+    /// Like [`Client::subscriptions`], for all subscriptions in this keyspace's ring.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionInfo>, Error> {
         let states = list(self, String::new(), None).await?;
         Ok(states.into_iter().map(|state| state.info).collect())
     }
 
-    /// Like [`Client::subscriptions`], with all settings and states.
+    /// Like [`Client::subscription_states`], for all subscriptions in this keyspace's ring.
     pub async fn subscription_states(&self) -> Result<Vec<SubscriptionState>, Error> {
-        list(self, String::new(), Some(self.admin().map().await?)).await
+        list(self, String::new(), Some(self.client().admin().map().await?)).await
     }
 }
 
@@ -184,7 +205,7 @@ impl Subscription {
     /// minute. The first subscription of a cluster also creates the keyspaces `subscriptions` and
     /// `queues`, which needs the role `admin`.
     pub async fn create(&self, new: NewSubscription) -> Result<bool, Error> {
-        let keyspace = self.keyspace()?;
+        let keyspace = self.keyspace().await?;
         limits::check_bound("prefix", &new.prefix)?;
         let mut settings = v1::SubscriptionRecord {
             keyspace: new.keyspace,
@@ -194,14 +215,14 @@ impl Subscription {
         };
         new.settings.store(&mut settings)?;
         settings.keyspace_id = self.subscribable_id(&settings.keyspace).await?;
-        store::create(&self.client, SUBSCRIPTIONS).await?;
-        store::create(&self.client, QUEUES).await?;
+        store::create(&self.owner, SUBSCRIPTIONS).await?;
+        store::create(&self.owner, QUEUES).await?;
         let key = self.key(SubscriptionKey::Settings);
         if let Some(entry) = keyspace.get(key.clone()).await? {
             self.check_keyspace(&self.decode(entry.value)?).await?;
             return Ok(false);
         }
-        if self.client.subscriptions().await?.len() >= SUBSCRIPTIONS_MAX {
+        if self.owner.subscriptions().await?.len() >= SUBSCRIPTIONS_MAX {
             let message = format!(
                 "the cluster has {SUBSCRIPTIONS_MAX} subscriptions (SUBSCRIPTIONS_MAX): remove one"
             );
@@ -241,14 +262,14 @@ impl Subscription {
     /// Returns up to `limit` dead letters, the oldest first.
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadLetter>, Error> {
         self.check_name()?;
-        let tasks = letters::queue(&self.client, &self.name).peek(limit).await?;
+        let tasks = letters::queue(&self.owner, &self.name).peek(limit).await?;
         Ok(tasks.into_iter().filter_map(DeadLetter::of).collect())
     }
 
     /// Asks the members, also later ones, to deliver each present dead letter once more. They begin
     /// within 6 s, and delete those that are acknowledged. They need `scan` on the letters' queue.
     pub async fn redeliver(&self) -> Result<(), Error> {
-        let now_ms = time_ms(self.client.snapshot().await?.version());
+        let now_ms = time_ms(self.owner.snapshot().await?.version());
         let asking = self.update(|record| {
             record.redeliver_upto_ms = now_ms;
             Ok(())
@@ -259,8 +280,8 @@ impl Subscription {
     /// Removes the subscription, which ends its members and releases the history that it holds.
     /// Its dead letters stay. Returns false if it does not exist.
     pub async fn remove(&self) -> Result<bool, Error> {
-        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
-        while let Some(settings) = keyspace.get(key.clone()).await.map_err(explain)? {
+        let (keyspace, key) = (self.keyspace().await?, self.key(SubscriptionKey::Settings));
+        while let Some(settings) = keyspace.get(key.clone()).await.map_err(explain(&self.owner))? {
             let partitions = (0..PARTITIONS).map(|it| self.key(SubscriptionKey::Partition(it)));
             let mut operations: Vec<Operation> = partitions.map(Operation::delete).collect();
             operations.push(Operation::delete(key.clone()).if_version(settings.version));
@@ -284,12 +305,12 @@ impl Subscription {
     /// Returns a new member.
     pub fn stream(self) -> Member {
         let name = self.check_name().map(|()| self.name);
-        Member::new(self.client, name)
+        Member::new(self.owner, name)
     }
 
     async fn read_state(&self, map: Option<ClusterMap>) -> Result<SubscriptionState, Error> {
         self.check_name()?;
-        let state = list(&self.client, format!("{}/", self.name), map).await?.pop();
+        let state = list(&self.owner, format!("{}/", self.name), map).await?.pop();
         state.ok_or_else(|| missing_error(&self.name))
     }
 
@@ -298,7 +319,7 @@ impl Subscription {
         &self,
         change: impl Fn(&mut v1::SubscriptionRecord) -> Result<(), Error>,
     ) -> Result<(v1::SubscriptionRecord, v1::SubscriptionRecord), Error> {
-        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
+        let (keyspace, key) = (self.keyspace().await?, self.key(SubscriptionKey::Settings));
         loop {
             let (old, version) = self.record().await?;
             let mut new = old.clone();
@@ -312,7 +333,7 @@ impl Subscription {
 
     /// Frees all partitions at a new position. See [`Subscription::free_partitions`].
     async fn restart(&self, after: Option<Version>, with_existing: bool) -> Result<(), Error> {
-        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
+        let (keyspace, key) = (self.keyspace().await?, self.key(SubscriptionKey::Settings));
         loop {
             let (_, version) = self.record().await?;
             let mut operations = self.free_partitions(after, with_existing).await?;
@@ -325,8 +346,8 @@ impl Subscription {
 
     /// Returns the record and its version, unless the subscription's keyspace was deleted.
     async fn record(&self) -> Result<(v1::SubscriptionRecord, Version), Error> {
-        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
-        let entry = keyspace.get(key).await.map_err(explain)?;
+        let (keyspace, key) = (self.keyspace().await?, self.key(SubscriptionKey::Settings));
+        let entry = keyspace.get(key).await.map_err(explain(&self.owner))?;
         let entry = entry.ok_or_else(|| missing_error(&self.name))?;
         let record = self.decode(entry.value)?;
         self.check_keyspace(&record).await?;
@@ -351,7 +372,8 @@ impl Subscription {
         }
     }
 
-    /// Returns the id of a keyspace, if its history is long enough and its changes are logged.
+    /// Returns the id of a keyspace, if its history is long enough, its changes are logged, and it
+    /// is in the subscription's ring.
     async fn subscribable_id(&self, keyspace: &str) -> Result<u32, Error> {
         let (map, wire) = self.client.admin().diagnosis().map_with_wire().await?;
         formats::require(wire.active_version, formats::CHANGE_LOG, "a subscription")
@@ -366,10 +388,18 @@ impl Subscription {
                 info.history
             )));
         }
-        // If the caller may not list keyspaces, the members get this error instead.
-        let states = self.client.admin().keyspace_states().await.unwrap_or_default();
-        if states.iter().any(|state| state.info.id == info.id && !state.change_log) {
+        let found = wire.keyspaces.iter().find(|it| it.id == info.id);
+        if found.is_some_and(|it| it.change_log_off) {
             return Err(Error::from_fault(coracle_proto::feed::log_off(keyspace), 0, false));
+        }
+        let ring = rings::name(&wire, found.map_or(rings::DEFAULT, |it| it.ring));
+        let deadline = Instant::now() + self.client.operation_timeout();
+        let own = self.owner.context.driver.ring_name(self.owner.name(), deadline).await?;
+        if ring != own {
+            return Err(Error::invalid(format!(
+                "keyspace {keyspace:?} is in the ring {ring:?}, and this handle's subscriptions \
+                 are in {own:?}: subscribe through a handle of that keyspace"
+            )));
         }
         Ok(info.id)
     }
@@ -403,7 +433,7 @@ impl Subscription {
         if after == Some(Version(0)) {
             return Err(version_zero_error());
         }
-        let now = self.client.snapshot().await?.version();
+        let now = self.owner.snapshot().await?.version();
         let after = after.unwrap_or(now);
         if time_ms(after) > time_ms(now) + 2 * millis(limits::CLOCK_BOUND) {
             return Err(Error::invalid(format!(
@@ -424,8 +454,9 @@ impl Subscription {
         store::check_name("subscription", &self.name, NAME_MAX)
     }
 
-    fn keyspace(&self) -> Result<Keyspace, Error> {
-        self.check_name().map(|()| store::open(&self.client, SUBSCRIPTIONS))
+    async fn keyspace(&self) -> Result<Keyspace, Error> {
+        self.check_name()?;
+        store::locate(&self.owner, SUBSCRIPTIONS).await
     }
 
     fn key(&self, key: SubscriptionKey<'_>) -> Vec<u8> {
@@ -435,20 +466,20 @@ impl Subscription {
 
 /// Reads the subscriptions whose keys have this prefix. Without a map, none counts as orphaned.
 fn list(
-    client: &Client,
+    owner: &Keyspace,
     prefix: String,
     map: Option<ClusterMap>,
 ) -> BoxFuture<'_, Result<Vec<SubscriptionState>, Error>> {
-    Box::pin(list_unboxed(client, prefix, map))
+    Box::pin(list_unboxed(owner, prefix, map))
 }
 
 async fn list_unboxed(
-    client: &Client,
+    owner: &Keyspace,
     prefix: String,
     map: Option<ClusterMap>,
 ) -> Result<Vec<SubscriptionState>, Error> {
-    let scan = store::open(client, SUBSCRIPTIONS).scan(..).prefix(prefix);
-    let (entries, now) = store::read_all(scan).await.map_err(explain)?;
+    let scan = store::locate(owner, SUBSCRIPTIONS).await?.scan(..).prefix(prefix);
+    let (entries, now) = store::read_all(scan).await.map_err(explain(owner))?;
     let loading = entries.iter().filter_map(|entry| match parse_subscription_key(&entry.key)? {
         (name, SubscriptionKey::Partition(_)) => {
             v1::PartitionRecord::decode(&entry.value[..]).ok()?.existing.map(|_| name)

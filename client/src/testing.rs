@@ -76,6 +76,7 @@ use crate::topology::{EntityRule, NodeId, NodeState, ShardId};
 
 mod addresses;
 mod shape;
+mod rings;
 mod faults;
 mod links;
 mod request_log;
@@ -172,6 +173,7 @@ impl FakeCluster {
             initialized: true,
             cluster_id: "fake".to_owned(),
             continues: String::new(),
+            rings: Vec::new(),
         }
     }
 
@@ -197,7 +199,7 @@ impl FakeCluster {
 
     /// Returns all shards except the meta group.
     pub fn shards(&self) -> Vec<ShardId> {
-        self.state.lock().model.map.shards().iter().map(|shard| shard.id).collect()
+        self.state.lock().model.map.data_shards().iter().map(|shard| shard.id).collect()
     }
 
     /// Returns a shard's leader.

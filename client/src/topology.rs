@@ -16,7 +16,8 @@ pub struct ClusterMap {
     pub cluster_id: String,
     /// Rises with every change of arcs or replicas.
     pub epoch: u64,
-    /// Shards in ring order, the meta group first.
+    /// The meta group, and then the shards of each ring in the order of their arcs. See
+    /// [`Admin::rings`](crate::Admin::rings).
     pub shards: Vec<Shard>,
     /// All nodes.
     pub nodes: Vec<Node>,

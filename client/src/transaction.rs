@@ -198,6 +198,8 @@ impl Transact {
     /// - [`ErrorKind::Unavailable`] instead, if a shard has not answered the last run's commit;
     /// - [`ErrorKind::ConditionFailed`] if a condition or bound given to [`Transaction::apply`]
     ///   does not hold;
+    /// - [`ErrorKind::InvalidArgument`] with the reason `CROSS_RING`, if the run writes and has
+    ///   used keyspaces of several rings;
     /// - the first error of a call on the handle, such as [`ErrorKind::TooLarge`];
     /// - the commit's error. It is sent again under one request id until the timeout, and only this
     ///   error can have an unknown [outcome](Error::outcome). So has a dropped future.
@@ -318,7 +320,8 @@ async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version
         // One shard may refuse an increment before another has checked the reads that led to it.
         Err(error)
             if error.kind() == ErrorKind::InvalidArgument
-                && error.outcome() == Outcome::NotApplied =>
+                && error.outcome() == Outcome::NotApplied
+                && !error.is_cross_ring() =>
         {
             Spoiled::Failed(error)
         }

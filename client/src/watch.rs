@@ -15,7 +15,7 @@ use crate::answer::{Entry, KeyValue, Version};
 use crate::error::Error;
 use crate::request::CallContext;
 use crate::scan::{KeyRange, ScanStream};
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Reach, Snapshot};
 
 mod resume_point;
 mod raw;
@@ -136,7 +136,7 @@ impl Watch {
         self.check()?;
         let mut entries = None;
         if self.with_snapshot {
-            let snapshot = Snapshot::take(self.context.clone()).await?;
+            let snapshot = Snapshot::take(self.context.clone(), Reach::OwnRing).await?;
             self.after = Some(snapshot.version());
             entries = Some(self.scan(&snapshot));
         }

@@ -9,9 +9,7 @@ use std::time::Duration;
 use coracle_client::queue::Retries;
 use coracle_client::subscription::{Delivery, Member, Message};
 use coracle_client::watch::Watch;
-use coracle_client::{
-    Client, Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream,
-};
+use coracle_client::{Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream};
 use coracle_proto::queue::WAIT_MAX;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -55,7 +53,6 @@ struct QueueWorker {
 
 /// Runs `watch`, `subscribe` or `consume`. Answers the stream's number.
 pub(crate) fn open(
-    client: &Client,
     caller: Caller<'_>,
     keyspace: &Keyspace,
     named: &Named,
@@ -72,11 +69,11 @@ pub(crate) fn open(
             keep(calls, id, |requests| own_watch(watch.stream(), requests))
         }
         "subscribe" => {
-            let member = client.subscribe(named.text("name")).stream();
+            let member = keyspace.subscribe(named.text("name")).stream();
             keep(calls, id, |requests| own_member(member, requests))
         }
         _ => {
-            let worker = QueueWorker::new(client, named)?;
+            let worker = QueueWorker::new(keyspace, named)?;
             keep(calls, id, |requests| own_queue(worker, requests))
         }
     }
@@ -236,7 +233,7 @@ async fn own_queue(worker: QueueWorker, mut requests: Requests) {
 }
 
 impl QueueWorker {
-    fn new(client: &Client, named: &Named) -> Result<QueueWorker, Failure> {
+    fn new(keyspace: &Keyspace, named: &Named) -> Result<QueueWorker, Failure> {
         let lease = named.duration("lease").unwrap_or(LEASE_DEFAULT);
         if lease < LEASE_MIN {
             let message = format!("the lease is {lease:?}, must be at least {LEASE_MIN:?}");
@@ -246,7 +243,7 @@ impl QueueWorker {
         if time_limit == Some(Duration::ZERO) {
             return Err(Failure::invalid("time_limit is zero: omit it for no limit"));
         }
-        let queue = client.queue(named.text("name"));
+        let queue = keyspace.queue(named.text("name"));
         let queue = queue.visibility_timeout(lease).retries(retries(named));
         Ok(QueueWorker { queue, lease, time_limit, drains: named.flag("drain") })
     }

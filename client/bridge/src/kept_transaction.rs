@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use coracle_client::{Transact, Transaction};
 
 use crate::batch::batch_operation;
-use crate::call::Step;
+use crate::call::{Action, Step};
 use crate::failure::Failure;
 use crate::process::lock;
 
@@ -30,10 +30,13 @@ impl KeptTransaction {
         let mut current = lock(&self.0);
         let run = current.as_mut().ok_or_else(ended)?;
         let known = run.writes.checked_sub(step.skipped).ok_or_else(ended)?;
-        for write in step.writes.into_iter().skip(known) {
+        for mut write in step.writes.into_iter().skip(known) {
             run.writes += 1;
+            // The keyspace of a push is that of its handle, whose ring has the queue.
+            let is_push = matches!(write.action, Action::Push(..));
+            let handle = write.keyspace.take_if(|_| is_push).map(|name| run.tx.keyspace(name));
             // A refusal spoils the run, so its next read and its end report it.
-            drop(run.tx.apply(batch_operation(write)));
+            drop(handle.as_ref().unwrap_or(&run.tx).apply(batch_operation(write)));
         }
         Ok(run.tx.clone())
     }

@@ -54,6 +54,7 @@ pub const ARGUMENTS: &[(&str, &str, Type)] = &[
     ("min", "min", Type::Counter),
     ("max", "max", Type::Counter),
     ("entity", "entity", Type::Text),
+    ("ring", "ring", Type::Text),
     ("attempts", "attempts", Type::Count),
     ("ttl", "ttlMs", Type::Duration),
     ("cached", "cachedMs", Type::Duration),

@@ -8,7 +8,8 @@ use coracle_client::queue::{DeadTask, TaskId};
 use coracle_client::request::{Delete, Increment, Put};
 use coracle_client::scan::Scan;
 use coracle_client::subscription::{DeadLetter, NewSubscription};
-use coracle_client::{Client, ErrorKind, Keyspace, Outcome};
+use coracle_client::{Admin, Client, ErrorKind, Keyspace, Outcome};
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::answer::Answer;
 use crate::deadline::Deadline;
@@ -29,17 +30,20 @@ pub(crate) async fn run(
     let is_write = named.is_write();
     let running = async move {
         let value = match named.call.as_str() {
-            "watch" | "subscribe" | "consume" => feed::open(client, caller, &keyspace, &named),
+            "watch" | "subscribe" | "consume" => feed::open(caller, &keyspace, &named),
             "next" | "done" | "fail" | "extend" => feed::ask(caller, named).await,
             "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "list" => {
                 on_keys(&keyspace, &named, deadline.explicit()).await
             }
-            "snapshot" => Ok(Value::Version(client.snapshot().await?.version())),
+            "snapshot" if ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name()) => {
+                Ok(Value::Version(client.snapshot().await?.version()))
+            }
+            "snapshot" => Ok(Value::Version(keyspace.snapshot().await?.version())),
             "createKeyspace" => create_keyspace(client, &named).await,
             "createSubscription" | "removeSubscription" | "deadLetters" | "redeliver" => {
-                on_subscription(client, &keyspace, &named).await
+                on_subscription(&keyspace, &named).await
             }
-            _ => on_queue(client, &named).await,
+            _ => on_queue(&keyspace, &named).await,
         };
         value.map(Answer::Value)
     };
@@ -99,11 +103,16 @@ async fn on_keys(
 /// Answers whether the keyspace was missing. Looking first spares a running service the role
 /// `operate`.
 async fn create_keyspace(client: &Client, named: &Named) -> Result<Value, Failure> {
-    let (admin, name) = (client.admin(), named.text("name"));
+    let (admin, name, ring) = (client.admin(), named.text("name"), named.text("ring"));
     let entity_rule = options::entity_rule(named.text("entity"))?;
     let existing = admin.map().await?.keyspaces.into_iter().find(|it| it.name == name);
     match existing {
-        Some(info) if info.entity_rule == entity_rule => Ok(Value::Flag(false)),
+        Some(info) if info.entity_rule == entity_rule => {
+            if !ring.is_empty() {
+                check_ring(&admin, name, ring).await?;
+            }
+            Ok(Value::Flag(false))
+        }
         Some(_) => {
             let message = format!(
                 "keyspace {name:?} exists with another entity rule, which cannot change: see \
@@ -114,18 +123,27 @@ async fn create_keyspace(client: &Client, named: &Named) -> Result<Value, Failur
         None => {
             let history = named.duration("history");
             let new = NewKeyspace { entity_rule, history, ..NewKeyspace::new(name) };
-            admin.create_keyspace(new).await?;
+            admin.create_keyspace_in(ring, new, true).await?;
             Ok(Value::Flag(true))
         }
     }
 }
 
-async fn on_subscription(
-    client: &Client,
-    keyspace: &Keyspace,
-    named: &Named,
-) -> Result<Value, Failure> {
-    let subscription = client.subscribe(named.text("name"));
+/// Fails if an existing keyspace is in another ring than `wanted`.
+async fn check_ring(admin: &Admin, keyspace: &str, wanted: &str) -> Result<(), Failure> {
+    let mut rings = admin.rings().await?.into_iter();
+    let own = rings.find(|ring| ring.keyspaces.iter().any(|it| it == keyspace));
+    let Some(other) = own.filter(|ring| ring.name != wanted) else { return Ok(()) };
+    let message = format!(
+        "keyspace {keyspace:?} exists in the ring {:?}, which cannot change: use another name for \
+         the one in {wanted:?}",
+        other.name
+    );
+    Err(Failure::new(ErrorKind::Conflict, Outcome::NotApplied, message))
+}
+
+async fn on_subscription(keyspace: &Keyspace, named: &Named) -> Result<Value, Failure> {
+    let subscription = keyspace.subscribe(named.text("name"));
     Ok(match named.call.as_str() {
         "createSubscription" => {
             let mut new = NewSubscription::new(keyspace.name()).prefix(named.bytes("prefix"));
@@ -145,8 +163,8 @@ async fn on_subscription(
     })
 }
 
-async fn on_queue(client: &Client, named: &Named) -> Result<Value, Failure> {
-    let queue = client.queue(named.text("name"));
+async fn on_queue(keyspace: &Keyspace, named: &Named) -> Result<Value, Failure> {
+    let queue = keyspace.queue(named.text("name"));
     Ok(match named.call.as_str() {
         "createQueue" => queue.create().await.map(|()| Value::Null)?,
         "removeQueue" => Value::Flag(queue.remove().await?),

@@ -51,7 +51,8 @@ type KvServiceClient interface {
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
 	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-	// version 5, a batch whose keys share a shard is one write.
+	// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
+	// ring, or it fails with CROSS_RING.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -257,7 +258,8 @@ type KvServiceServer interface {
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
 	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
 	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-	// version 5, a batch whose keys share a shard is one write.
+	// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
+	// ring, or it fails with CROSS_RING.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.

@@ -237,7 +237,7 @@ const RULES = {
   incrementWithin: rules({ ...CALL, ttlMs: positiveDuration, ...BOUNDS }),
   list: rules({ ...CALL, ...RANGE, ...PAGE }),
   limited: rules({ ...CALL, limit: SCAN.limit }),
-  newKeyspace: rules({ ...CALL, entity: text, historyMs: duration }),
+  newKeyspace: rules({ ...CALL, entity: text, historyMs: duration, ring: text }),
   watch: rules({ ...RANGE, ...FEED, keysOnly: flag, signal }),
   subscription: rules({
     ...CALL,

@@ -280,17 +280,17 @@ class Delivery extends Work {
 /** A work queue. Iterating over it is `consume()`. Each task is handed out at least once. */
 class Queue {
   #handle;
-  #name;
+  #fields;
   #loops = new Loops();
 
   /**
    * Not for applications: use `queue()`.
    * @param {Handle} handle
-   * @param {string} name
+   * @param {{ keyspace: string, name: string }} fields
    */
-  constructor(handle, name) {
+  constructor(handle, fields) {
     this.#handle = handle;
-    this.#name = name;
+    this.#fields = fields;
   }
 
   /**
@@ -321,7 +321,7 @@ class Queue {
    * @returns {AsyncGenerator<Task, void, undefined>}
    */
   consume(options) {
-    const fields = withOptions({ call: "consume", name: this.#name }, options, RULES.consume);
+    const fields = withOptions({ ...this.#fields, call: "consume" }, options, RULES.consume);
     return follow(this.#handle, fields, (taken) => [new Task(this.#handle, taken)], this.#loops);
   }
 
@@ -393,7 +393,7 @@ class Queue {
    * @param {boolean} isWrite
    */
   #call(fields, options, isWrite, allowed = RULES.call) {
-    fields.name = this.#name;
+    Object.assign(fields, this.#fields);
     return named(this.#handle, withOptions(fields, options, allowed), isWrite);
   }
 }

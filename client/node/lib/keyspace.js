@@ -360,16 +360,18 @@ class Keyspace {
   }
 
   /**
-   * Returns a queue, to create, to push to or to iterate over. The name is checked on use.
+   * Returns a queue, to create, to push to or to iterate over. The name is checked on use. In a
+   * cluster with several rings, it is in the ring of this keyspace.
    * @param {string} name
    * @returns {Queue}
    */
   queue(name) {
-    return new Queue(this.#handle, text(name, "the name"));
+    return new Queue(this.#handle, { keyspace: this.#name, name: text(name, "the name") });
   }
 
   /**
-   * Fixes a version that includes every acknowledged write, for reads of any keyspaces.
+   * Fixes a version that includes every acknowledged write, for reads of any keyspaces. On another
+   * keyspace than "default", that holds only for the keyspaces of its ring.
    * @param {CallOptions} [options]
    * @returns {Promise<Snapshot>}
    */
@@ -380,7 +382,7 @@ class Keyspace {
 
   /**
    * Creates a keyspace, which needs the role "operate". Rejects with "Conflict" if it exists with
-   * another entity rule.
+   * another entity rule, or in another ring than the named one.
    * @param {string} name
    * @param {KeyspaceOptions} [options]
    * @returns {Promise<boolean>} False if it exists.

@@ -150,6 +150,7 @@
  * @property {string | undefined} [entity] The part of a key that selects its shard: "whole"
  *   (default), "delimiter:/" or "prefix:8".
  * @property {number | undefined} [historyMs] How long old versions stay readable.
+ * @property {string | undefined} [ring] The ring that holds its keys, in a cluster with several.
  */
 
 /**

@@ -169,8 +169,7 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
     )?;
     let is_present = fields.flag("ifPresent") == Some(true);
     let condition = condition.or(is_present.then_some(Condition::Present));
-    // A transaction's handle gives its keyspace to all operations, but a queue has its own.
-    let keyspace = fields.text("inKeyspace").filter(|_| !matches!(action, Action::Push(..)));
+    let keyspace = fields.text("inKeyspace");
     Ok(Operation { keyspace, key: fields.bytes("key").unwrap_or_default(), action, condition })
 }
 

@@ -369,7 +369,10 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
             yield DeleteProgress(deleted, version, resume, done)
 
     async def snapshot(self, *, timeout: Duration | None = None) -> Snapshot[Async]:
-        """Fixes a version that includes every acknowledged write, for reads of any keyspaces."""
+        """Fixes a version that includes every acknowledged write, for reads of any keyspaces.
+
+        On another keyspace than `default`, that holds only for the keyspaces of its ring.
+        """
         return await run_async(self._snapshot(timeout))
 
     async def connect(self, *, timeout: Duration | None = None) -> None:

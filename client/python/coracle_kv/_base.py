@@ -267,7 +267,7 @@ def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...
         case Check():
             change = ("check", operation.key, None, None, False)
         case Push():
-            return ("push", operation.queue, operation.body, operation.delay, False, None, None)
+            return ("push", operation.queue, operation.body, operation.delay, False, None, keyspace)
         case _:
             found = type(operation).__name__
             raise TypeError(

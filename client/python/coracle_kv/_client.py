@@ -360,7 +360,10 @@ class Client(BaseClient, SharedCalls[Blocking]):
             yield DeleteProgress(deleted, version, resume, done)
 
     def snapshot(self, *, timeout: Duration | None = None) -> Snapshot[Blocking]:
-        """Fixes a version that includes every acknowledged write, for reads of any keyspaces."""
+        """Fixes a version that includes every acknowledged write, for reads of any keyspaces.
+
+        On another keyspace than `default`, that holds only for the keyspaces of its ring.
+        """
         return run(self._snapshot(timeout))
 
     def connect(self, *, timeout: Duration | None = None) -> None:

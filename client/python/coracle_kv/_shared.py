@@ -56,7 +56,10 @@ class SharedCalls(Described[Mode]):
         return Subscription(self._calls, self._mode, name)
 
     def queue(self, name: str) -> Queue[Mode]:
-        """Returns a queue, to create, to push to or to iterate over. The name is checked on use."""
+        """Returns a queue, to create, to push to or to iterate over. The name is checked on use.
+
+        In a cluster with several rings, it is in the ring of this client's keyspace.
+        """
         return Queue(self._calls, self._mode, name)
 
     def _snapshot(self, timeout: Duration | None) -> Steps[Snapshot[Mode]]:
@@ -70,6 +73,7 @@ class SharedCalls(Described[Mode]):
         *,
         entity: str = "whole",
         history: Duration | None = None,
+        ring: str | None = None,
         timeout: Duration | None = None,
     ) -> Steps[bool]:
         """Creates a keyspace, which needs the role `operate`. Returns false if it exists.
@@ -78,10 +82,13 @@ class SharedCalls(Described[Mode]):
             entity: The part of a key that selects its shard: `whole`, `delimiter:/` or `prefix:8`.
                 An existing keyspace with another rule raises an error.
             history: How long old versions stay readable, if this call creates it.
+            ring: The ring that holds its keys, in a cluster with several; `default` by default.
+                An existing keyspace in another ring than the named one raises an error.
             timeout: The timeout of the whole call. Without it, each step has the client's.
         """
         arguments: dict[str, object] = {"name": name, "entity": entity}
-        return bool((yield self._named("createKeyspace", timeout, arguments, history=history)))
+        creating = self._named("createKeyspace", timeout, arguments, history=history, ring=ring)
+        return bool((yield creating))
 
     @call
     def touch(

@@ -6,7 +6,8 @@
                      ID/N/KEY     the user's data
 
 The regions' keyspaces need the entity rule `delimiter:/`. No call writes to two keyspaces, so they
-may belong to separate clusters. Two rules make a mover harmless, however late it wakes up:
+may be in different rings of one cluster, or in separate clusters. Two rules make a mover harmless,
+however late it wakes up:
 
 - A marker is never deleted, and never has the same value twice. Late writes fail their conditions.
 - Erasing takes no condition, so the data's prefix has N in it. A user who returns gets a new one.

@@ -48,6 +48,8 @@ pub struct BackupSettings {
     pub without: Vec<String>,
     /// Whether the cluster also writes deltas, so that every moment after a base can be restored.
     pub continuous: bool,
+    /// The name of the ring whose keyspaces it copies; empty means `default`.
+    pub ring: String,
 }
 
 /// How far the deltas of a continuous backup reach.
@@ -134,6 +136,17 @@ pub struct BeginRestore {
     pub validate_only: bool,
 }
 
+/// The ring that a restore fills. The default is `default`, from a backup that names no ring.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct RestoreRing {
+    /// The ring's name in this cluster.
+    pub name: String,
+    /// The regions that the backup names. The ring must have no others.
+    pub regions: Vec<String>,
+    /// Restore even though the ring has other regions.
+    pub accept_abroad: bool,
+}
+
 /// Result of [`BackupAdmin::begin_restore`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
@@ -197,8 +210,9 @@ impl BackupAdmin {
     /// will hold every write that was acknowledged before this call. If the backup exists with the
     /// same URL, its settings are replaced. Waits for all nodes.
     pub async fn create(&self, settings: &BackupSettings) -> Result<Backup, Error> {
+        let ring = self.admin.ring_field(&settings.ring).await?;
         let request = v1::CreateBackupRequest {
-            settings: Some(settings.to_wire()),
+            settings: Some(v1::BackupSettings { ring, ..settings.to_wire() }),
             // From the client's generator, which a simulation seeds.
             request: self.admin.driver.watcher.random_bits().max(1),
             sets_continuous: true,
@@ -234,14 +248,30 @@ impl BackupAdmin {
     /// unfinished restore with the same fingerprint under the new fence. Waits for all nodes; this
     /// client's map may show the keyspaces a moment later.
     pub async fn begin_restore(&self, begin: &BeginRestore) -> Result<RestoreBegun, Error> {
-        let request = begin.to_wire();
+        self.begin_restore_in(&RestoreRing::default(), begin).await
+    }
+
+    /// Like [`BackupAdmin::begin_restore`], into the keyspaces of a ring.
+    pub async fn begin_restore_in(
+        &self,
+        ring: &RestoreRing,
+        begin: &BeginRestore,
+    ) -> Result<RestoreBegun, Error> {
+        let request = v1::BeginRestoreRequest {
+            ring: self.admin.ring_field(&ring.name).await?,
+            regions: ring.regions.clone(),
+            accept_abroad: ring.accept_abroad,
+            ..begin.to_wire()
+        };
         let effect = if begin.validate_only { Effect::Read } else { Effect::IdempotentChange };
         let response = self.on_all_nodes(effect, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().backup().begin_restore(request).await }
         });
         let v1::BeginRestoreResponse { job, position, keyspaces } = response.await?;
-        let keyspaces = keyspaces.iter().map(KeyspaceState::from_wire).collect::<Result<_, _>>()?;
+        let table = self.admin.table_for(&keyspaces).await;
+        let states = keyspaces.iter().map(|keyspace| KeyspaceState::from_wire(keyspace, &table));
+        let keyspaces = states.collect::<Result<_, _>>()?;
         Ok(RestoreBegun { job: job.map(Job::from_wire), position, keyspaces })
     }
 
@@ -274,7 +304,7 @@ impl BackupAdmin {
             let request = request.clone();
             async move { node.connection().backup().set_keyspace_closed(request).await }
         });
-        KeyspaceState::from_wire(&response.await?.keyspace.unwrap_or_default())
+        self.admin.state_of(response.await?.keyspace.unwrap_or_default()).await
     }
 
     /// Fetches the access policy as the API's message, to compare it with that of a backup.
@@ -328,6 +358,7 @@ impl BackupSettings {
             keep_monthly: self.keep_monthly,
             without: self.without.clone(),
             continuous: self.continuous,
+            ring: self.ring.clone(),
         }
     }
 
@@ -340,6 +371,7 @@ impl BackupSettings {
             keep_monthly: settings.keep_monthly,
             without: settings.without,
             continuous: settings.continuous,
+            ring: settings.ring,
         }
     }
 }
@@ -393,6 +425,7 @@ impl BeginRestore {
             parts_all: self.parts_all,
             lower_versions: self.lower_versions,
             validate_only: self.validate_only,
+            ..Default::default()
         }
     }
 }

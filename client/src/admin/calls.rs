@@ -141,7 +141,7 @@ impl Admin {
     ) -> BoxFuture<'a, Result<AnyResponse, Error>> {
         Box::pin(async move {
             let (is_change, mut refusal) = (turn.attempts.effect == Effect::Change, None);
-            self.driver.watcher.budget.credit_call();
+            self.driver.watcher.budget(None).credit_call();
             while let Some(address) = turn.begin() {
                 match self.driver.is_closed() {
                     true if turn.attempts.unresolved => break,

@@ -1,7 +1,8 @@
-//! Switches a keyspace's change log off and on.
+//! Creates a keyspace with further settings, and switches its change log off and on.
 
 use std::sync::Arc;
 
+use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{limits, v1};
 
@@ -15,15 +16,26 @@ impl Admin {
         &self,
         new: NewKeyspace,
     ) -> Result<KeyspaceState, Error> {
+        self.create_keyspace_in(DEFAULT_RING, new, false).await
+    }
+
+    /// Like [`Admin::create_keyspace`], in a ring, and with the change log on or off. A keyspace
+    /// never changes its ring.
+    pub async fn create_keyspace_in(
+        &self,
+        ring: &str,
+        new: NewKeyspace,
+        change_log: bool,
+    ) -> Result<KeyspaceState, Error> {
         let outcome = if new.validate_only { Outcome::NotApplied } else { Outcome::Applied };
-        let created = self.create(new, true).await?;
-        if !created.change_log_off {
+        let created = self.create(ring, new, !change_log).await?;
+        if !change_log && !created.change_log_off {
             let message = "the node is too old to switch a change log off: upgrade every node, \
                            then run `coracle upgrade finalize` and `coracle keyspace set`";
             let fault = Fault::new(Reason::Unsupported, message).with_outcome(outcome);
             return Err(Error::from_fault(fault, 1, true));
         }
-        KeyspaceState::from_wire(&created)
+        self.state_of(created).await
     }
 
     /// Switches a keyspace's change log on or off. Without it writes cost less, open watches end,
@@ -46,6 +58,6 @@ impl Admin {
             let request = request.clone();
             async move { node.connection().cluster().update_keyspace(request).await }
         });
-        KeyspaceState::from_wire(&changed.await?.keyspace.unwrap_or_default())
+        self.state_of(changed.await?.keyspace.unwrap_or_default()).await
     }
 }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::shard_map::{KeyspaceId, RingId};
 use coracle_proto::v1;
+use tokio::time::Instant;
 
 use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
+use crate::route::RouteTable;
 
 /// Bytes of records per call, so that a log entry is no larger than one of ordinary writes. A
 /// larger record is sent alone.
@@ -70,7 +73,26 @@ impl Admin {
             let request = request.clone();
             async move { node.connection().import().import(request).await }
         };
-        self.call_any_within(timeout, NODE_TIMEOUT, Effect::IdempotentChange, call).await
+        let ring = self.ring_of_import(KeyspaceId(request.keyspace_id)).await?;
+        let nodes = self.driver.watcher.candidates_in(ring);
+        self.call_in_turn(&nodes, timeout, NODE_TIMEOUT, Effect::IdempotentChange, call).await
+    }
+
+    /// Returns the ring whose nodes may get a keyspace's records; `None` if all nodes may. The
+    /// keyspace may be newer than the client's map.
+    async fn ring_of_import(&self, keyspace: KeyspaceId) -> Result<Option<RingId>, Error> {
+        let (watcher, deadline) = (&self.driver.watcher, Instant::now() + self.timeout());
+        if watcher.routes.table().ring_of_id(keyspace).is_none() {
+            self.driver.refresh_map(deadline).await;
+        }
+        let is_known =
+            |table: &RouteTable| !table.has_rings() || table.ring_of_id(keyspace).is_some();
+        if !watcher.poll_until(deadline, is_known).await {
+            let message =
+                format!("no map shows keyspace {}: see `coracle keyspace ls`", keyspace.0);
+            return Err(Error::from_fault(Fault::new(Reason::UnknownKeyspace, message), 0, true));
+        }
+        Ok(watcher.routes.table().ring_of_id(keyspace))
     }
 }
 

@@ -58,7 +58,8 @@ impl Driver {
         }
         let began = Instant::now();
         let slot = pipeline.limiter().try_acquire_at(Some(route.shard), began)?;
-        self.count_call();
+        watcher.budget(Some(route.ring)).credit_call();
+        Counters::add(&self.counters.calls);
         Counters::add(&self.counters.requests);
         watcher.idleness.record_call(began);
         let get = Operation::Get(v1::GetRequest {
@@ -88,7 +89,7 @@ impl Driver {
     pub(crate) async fn resume(&self, call: Call, get: DirectGet) -> Result<Answer, Error> {
         let DirectGet { route, node, began, in_flight, .. } = get;
         let mut retry_loop = RetryLoop::new(self, call, began);
-        retry_loop.attempts.count = 1;
+        (retry_loop.attempts.count, retry_loop.attempts.ring) = (1, Some(route.ring));
         let failed = {
             let pipeline = in_flight.pipeline().clone();
             retry_loop.attempts.refusals.begin_attempt(pipeline.connection().generation());

@@ -1,11 +1,13 @@
 //! Finds a call's keyspace in the shard map, and waits for a map that has it.
 
 use coracle_proto::entity::EntityRule;
-use coracle_proto::formats;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::layout::DEFAULT_RING;
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
+use coracle_proto::{feed_keys, formats};
 use tokio::time::Instant;
 
 use super::Driver;
+use crate::cache_store::plain_name;
 use crate::error::{Error, ErrorKind};
 use crate::route::{NoRoute, Route};
 
@@ -19,6 +21,48 @@ impl Driver {
         let route = self.any_route(keyspace, deadline).await?;
         let found = route.map.requested_keyspace(keyspace);
         Ok(found.expect("the map has routed a key of this keyspace").0.rule)
+    }
+
+    /// Returns the name of a keyspace's ring. While there is only one, the keyspace need not exist.
+    pub(crate) async fn ring_name(
+        &self,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<String, Error> {
+        if plain_name(keyspace) == DEFAULT_KEYSPACE_NAME {
+            return Ok(DEFAULT_RING.to_owned());
+        }
+        let has_rings = || self.watcher.routes.table().has_rings();
+        match self.any_route(keyspace, deadline).await {
+            Ok(route) => Ok(route.ring_name().to_owned()),
+            Err(error) if error.kind() == ErrorKind::NotFound && !has_rings() => {
+                Ok(DEFAULT_RING.to_owned())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the keyspace of the queues or subscriptions (`base`) in the ring of the keyspace
+    /// `owner`. It may not exist yet.
+    pub(crate) async fn feed_keyspace(
+        &self,
+        base: &str,
+        owner: &str,
+        deadline: Instant,
+    ) -> Result<String, Error> {
+        let ring = self.ring_name(owner, deadline).await?;
+        let name = feed_keys::name_in(base, &ring);
+        match self.watcher.routes.table().route(&name, b"") {
+            Ok(route) if route.ring_name() != ring => {
+                let message = format!(
+                    "keyspace {name:?} is in the ring {:?}, but the ring {ring:?} needs that name \
+                     for its {base}: move its keys elsewhere and delete it",
+                    route.ring_name()
+                );
+                Err(Error::unsent(ErrorKind::Conflict, message))
+            }
+            _ => Ok(name),
+        }
     }
 
     /// Returns the cluster's active version, from a map that has the keyspace.
@@ -66,7 +110,12 @@ impl Driver {
         self.watcher.refresh(maps_seen, None, deadline).await;
     }
 
-    async fn any_route(&self, keyspace: &str, deadline: Instant) -> Result<Route, Error> {
+    /// Returns a route in a keyspace, for its map and its ring.
+    pub(crate) async fn any_route(
+        &self,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<Route, Error> {
         let give_up = |kind: ErrorKind, message: String| Error::unsent(kind, message);
         let mut refetched = false;
         self.route(keyspace, b"", deadline, &mut refetched, give_up).await
@@ -95,17 +144,8 @@ impl Driver {
                         return Err(give_up(ErrorKind::of(fault.reason), message));
                     }
                 }
-                Err(NoRoute::UnsupportedKeyspace) => {
-                    let message = format!(
-                        "keyspace {keyspace:?} is of a kind unknown to this client: update the \
-                         client"
-                    );
-                    return Err(give_up(ErrorKind::Unsupported, message));
-                }
-                Err(NoRoute::UnknownKeyspace) => {
-                    let message = format!("no keyspace {keyspace:?}: check the name, or create it");
-                    let missing = Fault::new(Reason::UnknownKeyspace, message);
-                    let fault = table.closed_if_awaited(missing);
+                Err(missing) => {
+                    let fault = table.fault_of(missing, keyspace);
                     return Err(give_up(ErrorKind::of(fault.reason), fault.message));
                 }
             }

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
@@ -57,15 +56,19 @@ impl Driver {
         self.pushes.next(now_ms, u128::from(high) << 64 | u128::from(low))
     }
 
-    /// Runs a call of a queue. The timeout of a wait begins at its end.
-    pub(crate) fn call_queue(&self, kind: Kind) -> BoxFuture<'_, Result<v1::QueueResponse, Error>> {
+    /// Runs a call of a queue in `keyspace`. The timeout of a wait begins at its end.
+    pub(crate) fn call_queue(
+        &self,
+        keyspace: &str,
+        kind: Kind,
+    ) -> BoxFuture<'_, Result<v1::QueueResponse, Error>> {
         let wait = match &kind {
             Kind::Wait(request) => Some(Duration::from_millis(request.wait_ms)),
             _ => None,
         };
         let request = v1::QueueRequest { route: None, kind: Some(kind) };
         let call = Call {
-            keyspace: QUEUES.into(),
+            keyspace: keyspace.into(),
             key: queue_keys::prefix(request.queue()),
             operation: Operation::Queue(request),
             timeout: wait.map(|wait| wait.saturating_add(self.operation_timeout())),

@@ -1,6 +1,7 @@
 //! Fetches a map for a call that finds its route stale, its keyspace missing, or its clock changed.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use futures_util::future::BoxFuture;
@@ -12,6 +13,7 @@ use crate::attempts::{AttemptError, Effect};
 use crate::connection::rejection_of;
 use crate::in_turn::InTurn;
 use crate::retry::Failure;
+use crate::route::RouteTable;
 
 /// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
 /// a node that is cut off from its peers keeps serving its old map.
@@ -92,6 +94,24 @@ impl MapWatcher {
             () = self.routes.wait(|table| table.has_keyspace(name).then_some(())) => true,
             () = polling => false,
         }
+    }
+
+    /// Fetches maps until the table satisfies `condition`. Returns false if `until` comes first.
+    pub(crate) async fn poll_until(
+        &self,
+        until: Instant,
+        condition: impl Fn(&RouteTable) -> bool,
+    ) -> bool {
+        let mut backoff = Duration::ZERO;
+        while !condition(&self.routes.table()) {
+            if Instant::now() + backoff >= until {
+                return false;
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).clamp(BACKOFF_FIRST, BACKOFF_MAX);
+            self.refresh(self.routes.table().maps_received(), None, until).await;
+        }
+        true
     }
 
     /// Installs the maps of one node after another, until their number `is_enough`, and returns

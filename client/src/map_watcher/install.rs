@@ -22,7 +22,7 @@ pub(super) fn with_epoch<T>(message: T, have: Option<u64>) -> Request<T> {
 }
 
 impl MapWatcher {
-    pub(super) async fn fetch(&self, address: &str, until: Instant) -> Result<(), Status> {
+    pub(crate) async fn fetch(&self, address: &str, until: Instant) -> Result<(), Status> {
         let pipeline = self.pipeline(address)?;
         let have = self.routes.table().epoch();
         let response = self.get_map(&pipeline, have, until).await?;

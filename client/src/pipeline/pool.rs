@@ -93,6 +93,15 @@ impl Pool {
         selected.map(|(address, _)| address.clone()).collect()
     }
 
+    /// Returns the address that has responded last, among those that `selects` accepts.
+    pub(crate) fn last_to_respond(&self, selects: impl Fn(&str) -> bool) -> Option<String> {
+        let by_address = self.by_address.lock();
+        let responded = by_address.iter().filter(|(address, _)| selects(address)).filter_map(
+            |(address, pipeline)| Some((pipeline.connection().last_response()?, address)),
+        );
+        responded.max().map(|(_, address)| address.clone())
+    }
+
     /// Drops the pipelines whose address `keep` rejects. Calls in flight still finish.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
         self.by_address.lock().retain(|address, _| keep(address));

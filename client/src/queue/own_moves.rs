@@ -41,14 +41,15 @@ enum Move {
 impl Queue {
     /// Returns the keys of the first tasks that are due up to `upto_ms`, in their order.
     pub(crate) async fn due_upto(&self, upto_ms: u64) -> Result<Vec<(Bytes, TaskId)>, Error> {
-        let due = first_tasks(self.tasks()?).await?.0.into_iter();
+        let due = first_tasks(&self.tasks().await?).await?.0.into_iter();
         Ok(due.filter(|it| it.0 <= upto_ms).map(|(_, key, id)| (key, id)).collect())
     }
 
     /// Takes a task that [`Queue::due_upto`] has found, unless another worker was faster.
     pub(crate) async fn take_key(&self, key: Bytes, _: TaskId) -> Result<Option<Task>, Error> {
         let terms = Terms::of(&self.take_request(1)?).map_err(Error::of_check)?;
-        Ok(match Box::pin(take_one(&self.tasks, &terms, key, None)).await? {
+        let tasks = self.tasks().await?;
+        Ok(match Box::pin(take_one(&tasks, &terms, key, None)).await? {
             Move::Taken(task) => Some(*task),
             Move::SetAside | Move::Lost => None,
         })
@@ -112,7 +113,8 @@ impl OwnMoves {
     fn draw(&self, tasks: &Tasks, count: usize, width: usize) -> Vec<Bytes> {
         let mut found = self.found.lock();
         let draw = |_| {
-            let index = (tasks.client.random() as usize).checked_rem(width.min(found.len()))?;
+            let index = (tasks.driver.watcher.random_bits() as usize)
+                .checked_rem(width.min(found.len()))?;
             found.remove(index)
         };
         (0..count).map_while(draw).collect()

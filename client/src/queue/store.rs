@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use coracle_proto::queue_keys;
+use coracle_proto::{feed_keys, queue_keys};
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::admin::NewKeyspace;
 use crate::answer::{KeyValue, Version};
@@ -25,21 +26,29 @@ pub(crate) fn open(client: &Client, keyspace: &str) -> Keyspace {
     client.keyspace(keyspace).with_consistency(Consistency::Linearizable)
 }
 
-/// Creates the keyspace unless it exists, and checks its entity rule.
-pub(crate) fn create<'a>(
-    client: &'a Client,
-    keyspace: &'a str,
-) -> BoxFuture<'a, Result<(), Error>> {
-    Box::pin(create_unboxed(client, keyspace))
+/// Opens the keyspace of the queues or subscriptions (`base`) in the ring of `owner`.
+pub(crate) async fn locate(owner: &Keyspace, base: &str) -> Result<Keyspace, Error> {
+    let driver = &owner.context.driver;
+    let deadline = Instant::now() + driver.operation_timeout();
+    let name = Box::pin(driver.feed_keyspace(base, owner.name(), deadline)).await?;
+    Ok(open(&owner.client(), &name))
 }
 
-async fn create_unboxed(client: &Client, keyspace: &str) -> Result<(), Error> {
-    let admin = client.admin();
+/// Creates the keyspace of [`locate`] unless it exists, and checks its entity rule. Only creating
+/// it needs the meta group.
+pub(crate) fn create<'a>(owner: &'a Keyspace, base: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(create_unboxed(owner, base))
+}
+
+async fn create_unboxed(owner: &Keyspace, base: &str) -> Result<(), Error> {
+    let (admin, driver) = (owner.client().admin(), &owner.context.driver);
+    let ring = driver.ring_name(owner.name(), Instant::now() + driver.operation_timeout()).await?;
+    let keyspace = feed_keys::name_in(base, &ring);
     let existing = admin.map().await?.keyspaces.into_iter().find(|it| it.name == keyspace);
-    let new = NewKeyspace { entity_rule: RULE, ..NewKeyspace::new(keyspace) };
+    let new = NewKeyspace { entity_rule: RULE, ..NewKeyspace::new(&keyspace) };
     let info = match existing {
         Some(info) => info,
-        None => admin.create_keyspace(new).await?,
+        None => admin.create_keyspace_in(&ring, new, true).await?.info,
     };
     if info.entity_rule != RULE {
         let message = format!(
@@ -57,11 +66,13 @@ pub(crate) fn check_name(noun: &'static str, name: &str, len_max: usize) -> Resu
 }
 
 /// Adds the remedy to the error for a missing keyspace. `noun` is `queue` or `subscription`.
-pub(crate) fn explain(error: Error, noun: &str) -> Error {
+pub(crate) fn explain(error: Error, noun: &str, owner: &Keyspace) -> Error {
     if error.kind() != ErrorKind::NotFound {
         return error;
     }
-    Error::unsent(ErrorKind::NotFound, format!("{error}: run `coracle {noun} create` first"))
+    let has_rings = owner.context.driver.watcher.routes.table().has_rings();
+    let flag = if has_rings { format!(" -k {}", owner.name()) } else { String::new() };
+    Error::unsent(ErrorKind::NotFound, format!("{error}: run `coracle {noun} create{flag}` first"))
 }
 
 /// Returns all entries of a scan, and the version at which it read.

@@ -6,16 +6,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::formats::QUEUE_CALLS;
 use coracle_proto::queue::{TAKE_TASKS_MAX, WAIT_MAX};
 use coracle_proto::v1;
 use coracle_proto::v1::queue_request::Kind;
 use tokio::time::{Instant, sleep_until};
 
+use super::Queue;
 use super::store::millis;
-use super::task::{Lease, Task};
-use super::{Queue, explain};
+use super::task::{Lease, Task, Tasks};
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
 
@@ -63,11 +62,12 @@ impl Queue {
         if max == 0 {
             return Ok(Vec::new());
         }
-        let taken = match self.try_call(self.take_from_leader(request.clone())).await {
+        let tasks = &self.tasks().await?;
+        let taken = match self.try_call(tasks, take_from_leader(tasks, request.clone())).await {
             Some(taken) => taken,
-            None => self.own_moves.take(&self.tasks, &request).await.map(|taken| (taken, true)),
+            None => self.own_moves.take(tasks, &request).await.map(|taken| (taken, true)),
         };
-        let (taken, is_behind) = taken.map_err(explain)?;
+        let (taken, is_behind) = taken.map_err(self.explain())?;
         self.has_backlog.store(is_behind && taken.len() == max, Ordering::Relaxed);
         Ok(taken)
     }
@@ -78,17 +78,18 @@ impl Queue {
     /// In an outage, the call goes on for the client's operation timeout after its wait, which is
     /// at most 20 s at a time. It then fails.
     pub async fn wait(&self, timeout: Duration) -> Result<bool, Error> {
-        let tasks = self.tasks()?;
+        let tasks = &self.tasks().await?;
         let (until, mut pause) = (Instant::now() + timeout.min(TIMEOUT_MAX), PAUSE_MIN);
         loop {
             let began = Instant::now();
             let wait_ms = millis(until.saturating_duration_since(began).min(WAIT_MAX));
-            let wait = v1::WaitRequest { queue: tasks.queue.to_string(), wait_ms, take_id: None };
-            let is_due = match self.try_call(tasks.driver.call_queue(Kind::Wait(wait))).await {
+            let (queue, keyspace) = (tasks.queue.to_string(), tasks.wire_keyspace());
+            let wait = v1::WaitRequest { queue, wait_ms, take_id: None, keyspace };
+            let is_due = match self.try_call(tasks, tasks.call(Kind::Wait(wait))).await {
                 Some(waited) => waited.map(|it| it.applied),
                 None => self.own_moves.has_due(tasks).await,
             };
-            let is_due = is_due.map_err(explain)?;
+            let is_due = is_due.map_err(self.explain())?;
             if is_due || Instant::now() >= until {
                 return Ok(is_due);
             }
@@ -113,13 +114,13 @@ impl Queue {
 
     /// Checks the handle's settings, and returns them as a take of `max` tasks.
     pub(super) fn take_request(&self, max: usize) -> Result<v1::TakeRequest, Error> {
-        let queue = self.tasks()?.queue.to_string();
+        self.check_name()?;
         self.retries.check()?;
         if self.visibility_timeout.is_zero() {
             return Err(Error::invalid("visibility_timeout is zero: allow time for the work"));
         }
         Ok(v1::TakeRequest {
-            queue,
+            queue: self.name.to_string(),
             tasks_max: max as u32,
             lease_ms: millis(self.visibility_timeout),
             attempts_max: self.retries.attempts,
@@ -133,37 +134,36 @@ impl Queue {
     /// An old map does no harm: own moves always work.
     async fn try_call<T>(
         &self,
+        tasks: &Tasks,
         call: impl Future<Output = Result<T, Error>>,
     ) -> Option<Result<T, Error>> {
-        let result = match self.tasks.driver.active_version(QUEUES, self.tasks.deadline()).await {
-            Ok(active) if active < QUEUE_CALLS || self.avoids_calls => return None,
-            Ok(_) => call.await,
-            Err(error) => Err(error),
-        };
+        let result =
+            match tasks.driver.active_version(tasks.keyspace.name(), tasks.deadline()).await {
+                Ok(active) if active < QUEUE_CALLS || self.avoids_calls => return None,
+                Ok(_) => call.await,
+                Err(error) => Err(error),
+            };
         let is_unsupported = |error: &Error| error.kind() == ErrorKind::Unsupported;
         (!result.as_ref().is_err_and(is_unsupported)).then_some(result)
     }
+}
 
-    /// Also returns whether the last task has waited for its worker.
-    async fn take_from_leader(&self, request: v1::TakeRequest) -> Result<(Vec<Task>, bool), Error> {
-        let v1::QueueResponse { tasks, served, .. } =
-            self.tasks.driver.call_queue(Kind::Take(request)).await?;
-        let age_ms = |task: &v1::TakenTask| {
-            served.map_or(0, |served| served.server_time_ms.saturating_sub(task.created_ms))
-        };
-        let is_behind = tasks.last().is_some_and(|task| age_ms(task) >= BACKLOG_AGE_MS);
-        let task = |v1::TakenTask { id, body, attempt, receipt, .. }| {
-            let id = id.parse().map_err(|_| Error::wrong_response(true))?;
-            Ok(Task {
-                tasks: self.tasks.clone(),
-                id,
-                body,
-                attempt,
-                lease: Lease::Receipt(receipt),
-            })
-        };
-        Ok((tasks.into_iter().map(task).collect::<Result<_, Error>>()?, is_behind))
-    }
+/// Also returns whether the last task has waited for its worker.
+async fn take_from_leader(
+    queue: &Tasks,
+    request: v1::TakeRequest,
+) -> Result<(Vec<Task>, bool), Error> {
+    let request = v1::TakeRequest { keyspace: queue.wire_keyspace(), ..request };
+    let v1::QueueResponse { tasks, served, .. } = queue.call(Kind::Take(request)).await?;
+    let age_ms = |task: &v1::TakenTask| {
+        served.map_or(0, |served| served.server_time_ms.saturating_sub(task.created_ms))
+    };
+    let is_behind = tasks.last().is_some_and(|task| age_ms(task) >= BACKLOG_AGE_MS);
+    let task = |v1::TakenTask { id, body, attempt, receipt, .. }| {
+        let id = id.parse().map_err(|_| Error::wrong_response(true))?;
+        Ok(Task { tasks: queue.clone(), id, body, attempt, lease: Lease::Receipt(receipt) })
+    };
+    Ok((tasks.into_iter().map(task).collect::<Result<_, Error>>()?, is_behind))
 }
 
 /// Returns the pause after this many takes in a row have found nothing, though a task seemed due:

@@ -14,7 +14,7 @@ use coracle_proto::v1::queue_request::Kind;
 use tokio::time::Instant;
 
 use super::store::{self, millis};
-use crate::client::{Client, Keyspace};
+use crate::client::Keyspace;
 use crate::driver::Driver;
 use crate::error::Error;
 use crate::request::Operation;
@@ -45,7 +45,6 @@ pub(super) enum Lease {
 /// The keys of one queue.
 #[derive(Clone)]
 pub(super) struct Tasks {
-    pub(super) client: Client,
     pub(super) driver: Arc<Driver>,
     pub(super) keyspace: Keyspace,
     pub(super) queue: Arc<str>,
@@ -115,16 +114,19 @@ impl Task {
             }
         };
         let (queue, request_id) = (self.tasks.queue.to_string(), None);
+        let keyspace = self.tasks.wire_keyspace();
         let kind = match how {
             Settlement::Extend(lease_ms) => {
-                Kind::Extend(v1::ExtendRequest { queue, request_id, receipt, lease_ms })
+                Kind::Extend(v1::ExtendRequest { queue, request_id, receipt, lease_ms, keyspace })
             }
-            Settlement::Finish => Kind::Finish(v1::FinishRequest { queue, request_id, receipt }),
+            Settlement::Finish => {
+                Kind::Finish(v1::FinishRequest { queue, request_id, receipt, keyspace })
+            }
             Settlement::Fail(delay_ms) => {
-                Kind::Fail(v1::FailRequest { queue, request_id, receipt, delay_ms })
+                Kind::Fail(v1::FailRequest { queue, request_id, receipt, delay_ms, keyspace })
             }
         };
-        Ok(self.tasks.driver.call_queue(kind).await?.applied)
+        Ok(self.tasks.call(kind).await?.applied)
     }
 }
 
@@ -136,9 +138,20 @@ impl fmt::Debug for Task {
 }
 
 impl Tasks {
-    pub(super) fn new(client: &Client, queue: &str) -> Tasks {
-        let (keyspace, driver) = (store::open(client, QUEUES), client.call_context(QUEUES).driver);
-        Tasks { client: client.clone(), driver, keyspace, queue: queue.into() }
+    /// Finds a queue in the ring of `owner`.
+    pub(super) async fn locate(owner: &Keyspace, queue: Arc<str>) -> Result<Tasks, Error> {
+        let keyspace = store::locate(owner, QUEUES).await?;
+        Ok(Tasks { driver: keyspace.context.driver.clone(), keyspace, queue })
+    }
+
+    /// Returns the field `keyspace` of the queue's calls, which is empty in the ring `default`.
+    pub(super) fn wire_keyspace(&self) -> String {
+        Some(self.keyspace.name()).filter(|name| *name != QUEUES).unwrap_or_default().to_owned()
+    }
+
+    /// Runs a call of the queue's leader.
+    pub(super) async fn call(&self, kind: Kind) -> Result<v1::QueueResponse, Error> {
+        self.driver.call_queue(self.keyspace.name(), kind).await
     }
 
     /// Estimates the cluster time. Asks a node if none has responded yet, or after a suspension.

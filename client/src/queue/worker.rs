@@ -114,7 +114,7 @@ impl Worker {
                     Err(error) if !self.drains && !is_final(&error) => error,
                     result => break result,
                 };
-                tracing::warn!(queue = &*self.queue.tasks.queue, %error, "cannot take tasks");
+                tracing::warn!(queue = &*self.queue.name, %error, "cannot take tasks");
                 let pause = OUTAGE_PAUSE.max(error.retry_after().unwrap_or_default());
                 if timeout(pause, &mut self.stop).await.is_ok() {
                     break Ok(());

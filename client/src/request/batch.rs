@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey};
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::commit_item::Kind as ItemKind;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::{CallContext, Operation, Pending};
 use crate::answer::BatchOutcome;
 use crate::busy::{Entity, EntityHash};
+use crate::cache_store::plain_name;
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
 
@@ -41,6 +43,9 @@ const ONE_SHARD: &str = "a batch for one shard";
 /// [`ErrorKind::TransactionConflict`], or with [`ErrorKind::Unavailable`] if a shard has not
 /// answered the last attempt. Before an upgrade from 0.2.0 is finalized, it fails with
 /// [`ErrorKind::Unsupported`].
+///
+/// A batch over the keyspaces of several rings is not sent. It fails with
+/// [`ErrorKind::InvalidArgument`] and the [reason](Error::reason) `CROSS_RING`.
 #[must_use = "a call does nothing unless awaited"]
 pub struct Batch {
     context: CallContext,
@@ -145,17 +150,18 @@ impl Batch {
         let mut items = Vec::with_capacity(self.operations.len() + self.ranges.len());
         for operation in &self.operations {
             let (keyspace, wire) = match operation.push_delay {
-                Some(delay) => (QUEUES, self.task(operation, delay, deadline).await?),
+                Some(delay) => self.task(operation, delay, deadline).await?,
                 None => {
                     let keyspace = operation.keyspace.as_ref().unwrap_or(&self.context.keyspace);
-                    (&**keyspace, operation.wire.clone())
+                    (keyspace.to_string(), operation.wire.clone())
                 }
             };
             let kind = Some(ItemKind::Operation(wire));
-            items.push(v1::CommitItem { keyspace: keyspace.to_owned(), kind });
+            items.push(v1::CommitItem { keyspace, kind });
         }
         items.extend_from_slice(&self.ranges);
         limits::check_commit(&items)?;
+        self.check_one_ring(&items, deadline).await?;
         let Plan { entities, home, hashes } = self.plan(&items, deadline).await?;
         items[..=home].rotate_right(1);
         let keyspace: Arc<str> = Arc::from(items[0].keyspace.as_str());
@@ -184,6 +190,33 @@ impl Batch {
             moved.rotate_left(1);
         }
         Ok((response, failed_at))
+    }
+
+    /// Refuses items of several rings, whose keys would reach the nodes of the first one's.
+    async fn check_one_ring(
+        &self,
+        items: &[v1::CommitItem],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (driver, first) = (&self.context.driver, items[0].keyspace.as_str());
+        let others = items.iter().map(|item| item.keyspace.as_str()).filter(|it| *it != first);
+        for other in BTreeSet::from_iter(others) {
+            let own = driver.any_route(first, deadline).await?;
+            let route = driver.any_route(other, deadline).await?;
+            if route.ring != own.ring {
+                let message = format!(
+                    "keyspace {:?} is in the ring {:?} and {:?} in {:?}, but a batch or writing \
+                     transaction stays within one ring: write each ring on its own, or push a task \
+                     through a handle of the same ring and let a worker apply it",
+                    plain_name(first),
+                    own.ring_name(),
+                    plain_name(other),
+                    route.ring_name()
+                );
+                return Err(Error::from_fault(Fault::new(Reason::CrossRing, message), 0, true));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the cheapest request that applies the items.
@@ -222,17 +255,21 @@ impl Batch {
             return Ok(plain);
         }
         let (mut distinct, mut entities) = (BTreeSet::new(), Vec::with_capacity(items.len()));
-        let mut rules: BTreeMap<&str, EntityRule> = BTreeMap::new();
+        let mut rules: BTreeMap<&str, (EntityRule, bool)> = BTreeMap::new();
+        let driver = &self.context.driver;
         for item in items {
             let keyspace = item.keyspace.as_str();
-            let rule = match rules.get(keyspace).copied() {
-                Some(rule) => rule,
-                None => self.context.driver.entity_rule(keyspace, deadline).await?,
+            let (rule, is_queue) = match rules.get(keyspace).copied() {
+                Some(known) => known,
+                None => {
+                    let rule = driver.entity_rule(keyspace, deadline).await?;
+                    (rule, driver.watcher.routes.table().is_queues(keyspace))
+                }
             };
-            rules.insert(keyspace, rule);
+            rules.insert(keyspace, (rule, is_queue));
             let entity = rule.entity(first_key(item));
             distinct.insert((keyspace, entity));
-            entities.push(Entity::new(keyspace, entity));
+            entities.push(Entity::new(keyspace, is_queue, entity));
         }
         if distinct.len() == 1 {
             return Ok(plain);
@@ -241,19 +278,19 @@ impl Batch {
             let kind = self.operations.get(item).and_then(|operation| operation.wire.kind.as_ref());
             !matches!(kind, None | Some(Kind::Check(_) | Kind::Get(_)))
         };
-        let home = self.context.driver.busy.home(&entities, writes).unwrap_or(plain.home);
+        let home = driver.busy.home(&entities, writes).unwrap_or(plain.home);
         entities[..=home].rotate_right(1);
         let hashes = entities.iter().map(Entity::hashed).collect();
         Ok(Plan { entities: distinct.len(), home, hashes })
     }
 
-    /// Turns a push into the put of a task.
+    /// Turns a push into the put of a task, and returns that with its keyspace.
     async fn task(
         &self,
         push: &Operation,
         delay: Duration,
         deadline: Instant,
-    ) -> Result<v1::Operation, Error> {
+    ) -> Result<(String, v1::Operation), Error> {
         let body = match (&push.wire.kind, &push.wire.condition, &push.keyspace) {
             (Some(Kind::Put(put)), None, None) if put.ttl_ms == 0 => put.value.clone(),
             _ => return Err(Error::invalid("a push takes no condition, ttl or keyspace")),
@@ -262,10 +299,13 @@ impl Batch {
         queue_keys::check_name("queue", &name, NAME_MAX).map_err(Error::of_check)?;
         queue_keys::check_body(&body).map_err(Error::of_check)?;
         let driver = &self.context.driver;
+        let owner = push.pushed_from.as_ref().unwrap_or(&self.context.keyspace);
+        let keyspace = driver.feed_keyspace(QUEUES, owner, deadline).await?;
         // The map also brings the cluster time.
-        driver.entity_rule(QUEUES, deadline).await.map_err(|error| match error.kind() {
+        driver.entity_rule(&keyspace, deadline).await.map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                let message = format!("{error}: run `coracle queue create {name}` first");
+                let flag = if keyspace == QUEUES { String::new() } else { format!(" -k {owner}") };
+                let message = format!("{error}: run `coracle queue create {name}{flag}` first");
                 Error::unsent(ErrorKind::NotFound, message)
             }
             _ => error,
@@ -273,7 +313,7 @@ impl Batch {
         let (now_ms, id) = driver.next_push(driver.checked_time_ms(deadline).await?);
         let delay_ms = u64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         let key = QueueKey::Due(queue::after(now_ms, delay_ms), id).encode(&name);
-        Ok(Operation::put(key, queue::new_record(body, now_ms)).wire)
+        Ok((keyspace, Operation::put(key, queue::new_record(body, now_ms)).wire))
     }
 }
 

@@ -20,6 +20,8 @@ pub struct Operation {
     pub(crate) keyspace: Option<Arc<str>>,
     /// `Some` for a push.
     pub(crate) push_delay: Option<Duration>,
+    /// For a push in a transaction, the keyspace of the handle. Its ring has the queue.
+    pub(crate) pushed_from: Option<Arc<str>>,
 }
 
 impl Operation {
@@ -67,7 +69,7 @@ impl Operation {
     }
 
     /// Adds a task to a [queue](crate::Queue), due when the batch is sent. It takes no condition,
-    /// TTL or keyspace.
+    /// TTL or keyspace. The queue is in the ring of the batch's or the transaction's handle.
     pub fn push(queue: impl Into<String>, body: impl Into<Bytes>) -> Operation {
         Operation::push_after(queue, body, Duration::ZERO)
     }
@@ -174,7 +176,7 @@ impl Operation {
     }
 
     pub(crate) fn from_wire(wire: v1::Operation) -> Operation {
-        Operation { wire, keyspace: None, push_delay: None }
+        Operation { wire, keyspace: None, push_delay: None, pushed_from: None }
     }
 
     fn when(mut self, condition: v1::condition::Kind) -> Operation {

@@ -127,6 +127,7 @@ fn another_clusters_map_is_refused() {
 fn asks_the_leader_then_the_others_in_turn() {
     let map = ShardMap::from_proto(&map("c", 1, A, 5)).expect("a valid map");
     let route = Route {
+        ring: shard_map::DEFAULT_RING_ID,
         map: map.into(),
         shard: SHARD,
         epoch: 1,

@@ -6,7 +6,7 @@ use coracle_proto::{limits, v1};
 use prost::Message;
 
 use crate::answer::Version;
-use crate::client::Client;
+use crate::client::Keyspace;
 use crate::queue::{Queue, TaskId, WaitingTask};
 use crate::watch::Change;
 
@@ -44,9 +44,9 @@ impl DeadLetter {
     }
 }
 
-/// Returns the queue of a subscription's dead letters.
-pub(super) fn queue(client: &Client, subscription: &str) -> Queue {
-    client.queue(format!("{subscription}-failed"))
+/// Returns the queue of a subscription's dead letters, in the ring of `owner`.
+pub(super) fn queue(owner: &Keyspace, subscription: &str) -> Queue {
+    owner.queue(format!("{subscription}-failed"))
 }
 
 /// Returns the body of the task for a change, with as much of it as fits.

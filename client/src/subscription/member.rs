@@ -17,7 +17,7 @@ use super::partition::Partition;
 use super::runner::{Runner, Shared};
 use super::state::{Letter, Next, State, Ticket};
 use crate::answer::Version;
-use crate::client::Client;
+use crate::client::Keyspace;
 use crate::error::Error;
 use crate::watch::Change;
 
@@ -31,7 +31,8 @@ use crate::watch::Change;
 /// [`Member::leave`] to avoid both.
 #[must_use = "a member joins when its stream is polled"]
 pub struct Member {
-    client: Client,
+    /// A keyspace of the subscription's ring.
+    owner: Keyspace,
     shared: Arc<Shared>,
     /// The subscription's name, until the member joins.
     name: Option<String>,
@@ -77,13 +78,14 @@ enum Source {
 
 impl Member {
     /// Creates a member. With an invalid name, its stream has only that error.
-    pub(super) fn new(client: Client, name: Result<String, Error>) -> Member {
+    pub(super) fn new(owner: Keyspace, name: Result<String, Error>) -> Member {
+        let client = owner.client();
         let id = format!("{:016x}{:016x}", client.random(), client.random());
         let mut state = State::new(id, Instant::now());
         state.end = name.clone().err().map(Err);
         let (state, writer, reader) = (Mutex::new(state), Notify::new(), Notify::new());
         let shared = Arc::new(Shared { state, writer, reader });
-        Member { client, shared, name: name.ok(), has_ended: false, stop: None }
+        Member { owner, shared, name: name.ok(), has_ended: false, stop: None }
     }
 
     /// Waits for the deliveries that are out, stores the cursors, and frees the partitions, which
@@ -104,9 +106,9 @@ impl Member {
 
     fn join(&mut self, name: String) {
         let (runner, stop) =
-            (Runner::new(self.client.clone(), name, self.shared.clone()), CancellationToken::new());
+            (Runner::new(self.owner.clone(), name, self.shared.clone()), CancellationToken::new());
         self.stop = Some(stop.clone().drop_guard());
-        self.client.spawn(async move {
+        self.owner.client().spawn(async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}

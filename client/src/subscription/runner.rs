@@ -1,6 +1,7 @@
 //! Runs a member in the background: renews its key, takes and gives up partitions, stores cursors,
 //! and reads the watch.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,6 +67,7 @@ pub(super) struct Shared {
 /// The background task of a member. Dropping it ends the member's stream.
 pub(super) struct Runner {
     client: Client,
+    /// The keyspace of the ring's subscriptions; until the runner has found that, any of the ring.
     keyspace: Keyspace,
     name: String,
     id: String,
@@ -95,10 +97,10 @@ impl Shared {
 }
 
 impl Runner {
-    pub(super) fn new(client: Client, name: String, shared: Arc<Shared>) -> Runner {
-        let id = shared.state.lock().id.clone();
+    pub(super) fn new(owner: Keyspace, name: String, shared: Arc<Shared>) -> Runner {
+        let (client, id) = (owner.client(), shared.state.lock().id.clone());
         let era = Mutex::new(era_of(&client));
-        Runner { keyspace: store::open(&client, SUBSCRIPTIONS), client, name, id, shared, era }
+        Runner { keyspace: owner, client, name, id, shared, era }
     }
 
     /// Forgets the partitions after a switch to a cluster that may lack writes, because they may
@@ -115,7 +117,11 @@ impl Runner {
     }
 
     /// Runs until the member has left, or an error needs the attention of a person.
-    pub(super) async fn run(self) {
+    pub(super) async fn run(mut self) {
+        if let Break(end) = self.find_keyspace().await {
+            self.shared.state.lock().end = Some(end);
+            return;
+        }
         let end = tokio::select! {
             biased;
             end = self.write() => end,
@@ -125,6 +131,23 @@ impl Runner {
         // After an error this is a courtesy: the key also expires.
         let left = self.depart().await;
         self.shared.state.lock().end = Some(end.and(left));
+    }
+
+    /// Finds the keyspace of the ring's subscriptions, unless the member ends first.
+    async fn find_keyspace(&mut self) -> ControlFlow<Result<(), Error>> {
+        loop {
+            let tolerated = match store::locate(&self.keyspace, SUBSCRIPTIONS).await {
+                Ok(keyspace) => {
+                    self.keyspace = keyspace;
+                    return Continue(());
+                }
+                Err(error) => self.tolerate(error),
+            };
+            if tolerated.is_err() || self.shared.state.lock().wants_to_leave {
+                return Break(tolerated);
+            }
+            sleep(RETRY_WAIT).await;
+        }
     }
 
     /// Keeps the keys up to date. Returns when the member is ready to leave.
@@ -219,7 +242,7 @@ impl Runner {
         let put = self.keyspace.put(self.key(SubscriptionKey::Member(&self.id)), "");
         // The key and the lease grow alike, so that both outlast a failover.
         let failover = self.client.stretch(Duration::ZERO, 5 * ROUND_TRIPS_PER_LEASE);
-        put.ttl(MEMBER_TTL + failover).await.map_err(explain)?;
+        put.ttl(MEMBER_TTL + failover).await.map_err(explain(&self.keyspace))?;
         let roster = self.roster().await?;
         self.check_keyspace(&roster.settings).await?;
         let mut free = self.shared.state.lock().renewed(sent + failover, &roster);
@@ -246,7 +269,7 @@ impl Runner {
 
     async fn roster(&self) -> Result<Roster, Error> {
         let scan = self.keyspace.scan(..).prefix(format!("{}/", self.name));
-        let (entries, version) = store::read_all(scan).await.map_err(explain)?;
+        let (entries, version) = store::read_all(scan).await.map_err(explain(&self.keyspace))?;
         Roster::decode(&self.name, &entries, version)
     }
 
@@ -294,7 +317,7 @@ impl Runner {
             };
             let id = (change.version, change.key.clone());
             let body = letters::encode(keyspace, as_written(change));
-            let queue = letters::queue(&self.client, &self.name);
+            let queue = letters::queue(&self.keyspace, &self.name);
             let task = queue.push_of_any_size(body, Duration::ZERO).await?;
             tracing::warn!(
                 subscription = self.name,
@@ -459,6 +482,7 @@ fn era_of(client: &Client) -> Era {
     client.call_context(SUBSCRIPTIONS).driver.watcher.pool.dialer().cluster_header().era()
 }
 
-pub(super) fn explain(error: Error) -> Error {
-    store::explain(error, "subscription")
+/// Returns the function that adds the remedy to the error for a missing keyspace.
+pub(super) fn explain(owner: &Keyspace) -> impl Fn(Error) -> Error {
+    |error| store::explain(error, "subscription", owner)
 }

@@ -111,6 +111,9 @@ impl Model {
             }
             let (key, route) = (first_key(item), request.route.filter(|_| locations.is_empty()));
             locations.push(self.locate(&item.keyspace, &key, route.as_ref())?);
+            if self.requested_ring(&request.items[0].keyspace)?.id() != keyspace.ring {
+                return Err(Fault::new(Reason::CrossRing, "a batch must stay within one ring"));
+            }
             entities.insert((keyspace.id, keyspace.rule.entity(&key).to_vec()));
         }
         if !request.one_shard {

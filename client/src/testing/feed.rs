@@ -61,10 +61,11 @@ impl FeedService for FakeNode {
 
     async fn snapshot(
         &self,
-        _: Request<v1::SnapshotRequest>,
+        request: Request<v1::SnapshotRequest>,
     ) -> Result<Response<v1::SnapshotResponse>, Status> {
         let FakeState { model, faults, .. } = &mut *self.cluster.state.lock();
-        Ok(Response::new(v1::SnapshotResponse { version: model.snapshot(&faults.silent_shards)? }))
+        let version = model.snapshot(&request.get_ref().rings, &faults.silent_shards)?;
+        Ok(Response::new(v1::SnapshotResponse { version }))
     }
 }
 

@@ -7,20 +7,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::feed::check_log_off;
-use coracle_proto::feed_keys::{self, SUBSCRIPTIONS};
-use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceId, Shard, ShardMap, split_fence,
+    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceId, Ring, Shard, ShardMap,
+    split_fence,
 };
 use coracle_proto::v1;
+use coracle_proto::{feed_keys, limits, rings};
 use tokio::time::Instant;
 
 use super::addresses::address;
 use super::change_log::ChangeLog;
 use super::group::{FakeGroup, LogPosition};
 use super::queue::QueueMemory;
+use super::rings::add_rings;
 use super::shape::Shape;
 use crate::topology::{NodeId, ShardId};
 
@@ -45,8 +46,8 @@ pub(super) struct Model {
     pub(super) groups: BTreeMap<ShardId, FakeGroup>,
     pub(super) keys: BTreeMap<(KeyspaceId, Bytes), Vec<KeyVersion>>,
     pub(super) changes: ChangeLog,
-    /// By the queue's name.
-    pub(super) queues: BTreeMap<String, QueueMemory>,
+    /// By the queue's keyspace and name.
+    pub(super) queues: BTreeMap<(KeyspaceId, String), QueueMemory>,
     /// Id of the next keyspace. Ids are never reused.
     next_keyspace: u32,
     /// GC threshold at the last change of history or holds. Neither lowers it.
@@ -129,7 +130,8 @@ impl KeyVersion {
 
 impl Model {
     pub(super) fn new(shape: &Shape) -> Model {
-        let wire = initial_map(shape);
+        let mut wire = initial_map(shape);
+        add_rings(&mut wire, shape);
         let map = ShardMap::from_proto(&wire).expect("the shape was checked");
         let groups = map.all_shards().map(|shard| (shard.id, FakeGroup::default())).collect();
         Model {
@@ -248,8 +250,11 @@ impl Model {
             true => request.history_ms,
             false => limits::HISTORY_DEFAULT.as_millis() as u64,
         };
+        let ring =
+            rings::find(&self.wire, &request.ring).map_err(|why| Fault::invalid("ring", why))?;
         if let Some(existing) = self.map.keyspace(&request.name) {
             let same = existing.rule == rule
+                && existing.ring.0 == ring
                 && existing.history_ms == history_ms
                 && existing.change_log_off == request.change_log_off;
             let message = "a keyspace of this name exists with other settings";
@@ -262,6 +267,7 @@ impl Model {
             entity_rule: Some(rule.into()),
             history_ms,
             revision: 1,
+            ring,
             change_log_off: request.change_log_off,
             ..Default::default()
         };
@@ -354,6 +360,11 @@ impl Model {
         let keyspace = self.keyspace(name)?;
         keyspace.check_fence(fence)?;
         Ok(keyspace)
+    }
+
+    /// Returns the ring of the keyspace of a data request.
+    pub(super) fn requested_ring(&self, requested: &str) -> Result<Ring<'_>, Fault> {
+        Ok(self.map.ring(self.requested_keyspace(requested)?.ring))
     }
 
     /// Changes a keyspace's record in the map.
@@ -500,13 +511,14 @@ impl Model {
     fn update_holds(&mut self) {
         let keyspaces = self.map.keyspaces().map(|keyspace| keyspace.id);
         self.gc_thresholds = keyspaces.map(|id| (id, self.gc_threshold(id))).collect();
-        let id = self.map.keyspace(SUBSCRIPTIONS).map(|keyspace| keyspace.id);
         let range = |id: KeyspaceId| (id, Bytes::new())..(KeyspaceId(id.0 + 1), Bytes::new());
-        let keys = id.into_iter().flat_map(|id| self.keys.range(range(id)));
-        let entries = keys.filter_map(|((_, key), versions)| {
-            Some((&key[..], versions.last()?.value.as_deref()?))
-        });
-        self.changes.subscriptions = feed_keys::progress(entries);
+        let progress = |keyspace: &Keyspace| {
+            feed_keys::progress(self.keys.range(range(keyspace.id)).filter_map(
+                |((_, key), versions)| Some((&key[..], versions.last()?.value.as_deref()?)),
+            ))
+        };
+        let keyspaces = self.map.rings().filter_map(Ring::subscriptions);
+        self.changes.subscriptions = keyspaces.flat_map(progress).collect();
     }
 
     /// Describes a write that is about to be stored.
@@ -540,7 +552,7 @@ impl Model {
             let reachable = versions.iter().rposition(|stored| stored.version <= gc_threshold);
             versions.drain(..reachable.unwrap_or(0));
         }
-        if self.map.keyspace(SUBSCRIPTIONS).is_some_and(|found| found.id == keyspace) {
+        if self.map.keyspace_by_id(keyspace).is_some_and(|found| self.map.is_subscriptions(found)) {
             self.update_holds();
         }
     }

@@ -33,6 +33,19 @@ pub(super) struct QueueMemory {
     announced: BTreeMap<Bytes, u64>,
 }
 
+/// Returns the keyspace of a queue's call.
+pub(super) fn keyspace_of(request: &v1::QueueRequest) -> &str {
+    let named = match &request.kind {
+        Some(Kind::Take(v1::TakeRequest { keyspace, .. }))
+        | Some(Kind::Extend(v1::ExtendRequest { keyspace, .. }))
+        | Some(Kind::Finish(v1::FinishRequest { keyspace, .. }))
+        | Some(Kind::Fail(v1::FailRequest { keyspace, .. }))
+        | Some(Kind::Wait(v1::WaitRequest { keyspace, .. })) => keyspace.as_str(),
+        None => "",
+    };
+    if named.is_empty() { QUEUES } else { named }
+}
+
 impl Model {
     /// Executes a take, extension, finish or failure received by `receiver`.
     pub(super) fn queue_call(
@@ -42,7 +55,7 @@ impl Model {
     ) -> Result<Answer, Fault> {
         let id = request.request_id_mut().and_then(|id| *id);
         let (queue, id) = (request.queue(), id.as_ref());
-        let location = self.locate_queue(queue, request.route.as_ref())?;
+        let location = self.locate_queue(keyspace_of(&request), queue, request.route.as_ref())?;
         let (keyspace, node) = (location.keyspace, self.reach_leader(receiver, location.shard)?);
         let stored = match (&request.kind, request.settlement()) {
             (Some(Kind::Take(take)), _) if take.wait_ms == 0 => {
@@ -75,13 +88,18 @@ impl Model {
     /// Locates a queue, if the cluster serves its calls.
     pub(super) fn locate_queue(
         &self,
+        keyspace: &str,
         queue: &str,
         route: Option<&v1::Route>,
     ) -> Result<KeyLocation, Fault> {
         self.check_initialized()?;
         formats::require(self.map.active_version(), formats::QUEUE_CALLS, "a call of a queue")?;
         queue_keys::check_name("queue", queue, NAME_MAX)?;
-        self.locate(QUEUES, &queue_keys::prefix(queue), route)
+        self.locate(
+            if keyspace.is_empty() { QUEUES } else { keyspace },
+            &queue_keys::prefix(queue),
+            route,
+        )
     }
 
     /// Looks for a task that ends a wait, or returns the time until the next look. A caller that
@@ -92,15 +110,15 @@ impl Model {
         queue: &str,
         has_waited: bool,
     ) -> Result<(), Duration> {
-        let now_ms = self.now_ms();
-        let announced = &mut self.queues.entry(queue.to_owned()).or_default().announced;
+        let (now_ms, id) = (self.now_ms(), (keyspace, queue.to_owned()));
+        let announced = &mut self.queues.entry(id.clone()).or_default().announced;
         announced.retain(|_, until_ms| *until_ms > now_ms);
-        let announced = &self.queues[queue].announced;
+        let announced = &self.queues[&id].announced;
         let is_news = |task: &StoredTask| !has_waited || !announced.contains_key(&task.key);
         let first = self.tasks(keyspace, queue).find(is_news);
         match first {
             Some(task) if task.due_ms <= now_ms => {
-                let memory = self.queues.get_mut(queue).expect("inserted above");
+                let memory = self.queues.get_mut(&id).expect("inserted above");
                 memory.announced.insert(task.key, now_ms + WAKE_AGAIN_MS);
                 Ok(())
             }
@@ -113,7 +131,8 @@ impl Model {
 
     fn take(&mut self, keyspace: KeyspaceId, queue: &str, terms: Terms, version: u64) -> Verdict {
         let (now_ms, mut bytes) = (ms_of(version), 0);
-        let mut stagger = self.queues.get(queue).map(|it| it.stagger).unwrap_or_default();
+        let id = (keyspace, queue.to_owned());
+        let mut stagger = self.queues.get(&id).map(|it| it.stagger).unwrap_or_default();
         let (mut operations, mut receipts) = (Vec::new(), Vec::new());
         for task in self.tasks(keyspace, queue).take_while(|task| task.due_ms <= now_ms) {
             match terms.judge(&task, now_ms, &mut stagger) {
@@ -129,7 +148,7 @@ impl Model {
                 break;
             }
         }
-        self.queues.entry(queue.to_owned()).or_default().stagger = stagger;
+        self.queues.entry(id).or_default().stagger = stagger;
         let verdict = self.apply_all(keyspace, &operations, version);
         assert!(matches!(verdict, Verdict::Applied(_)), "no write comes between scan and move");
         Verdict::Taken(receipts)

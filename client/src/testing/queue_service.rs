@@ -18,13 +18,14 @@ type Reply<T> = Result<Response<T>, Status>;
 #[async_trait]
 impl QueueService for FakeNode {
     async fn wait(&self, request: Request<v1::WaitRequest>) -> Reply<v1::WaitResponse> {
-        let v1::WaitRequest { queue, wait_ms, .. } = request.into_inner();
+        let v1::WaitRequest { queue, wait_ms, keyspace, .. } = request.into_inner();
         let end = Instant::now() + Duration::from_millis(wait_ms).min(WAIT_MAX);
         let mut leader = None;
         loop {
             let (found, mut woken) = {
                 let FakeState { model, faults, .. } = &mut *self.cluster.state.lock();
-                let (location, has_waited) = (model.locate_queue(&queue, None)?, leader.is_some());
+                let (location, has_waited) =
+                    (model.locate_queue(&keyspace, &queue, None)?, leader.is_some());
                 if !has_waited || leader != model.leader(location.shard) {
                     leader = Some(model.reach_leader(self.id, location.shard)?);
                 }

@@ -86,10 +86,11 @@ impl Model {
 
     /// Fixes the delete-range's version on every shard that it may touch, so that later writes get
     /// higher versions.
-    fn fix_fence(&mut self, receiver: NodeId, token: &DeleteToken) -> Result<u64, Fault> {
-        let shards: Vec<ShardId> = match token.open_arcs.first() {
-            Some(open_arc) => vec![self.map.locate(open_arc.arc.start()).id],
-            None => self.map.shards().iter().map(|shard| shard.id).collect(),
+    fn fix_fence(&mut self, cursor: &DeleteCursor) -> Result<u64, Fault> {
+        let (receiver, ring) = (cursor.receiver, self.requested_ring(&cursor.request.keyspace)?);
+        let shards: Vec<ShardId> = match cursor.token.open_arcs.first() {
+            Some(open_arc) => vec![ring.locate(open_arc.arc.start()).id],
+            None => ring.shards().iter().map(|shard| shard.id).collect(),
         };
         let mut version = self.now_version();
         for shard in &shards {
@@ -115,7 +116,7 @@ impl Model {
             return self.delete_step(cursor.receiver, &cursor.request);
         }
         if cursor.token.version == 0 && !cursor.token.is_done() {
-            cursor.token.version = self.fix_fence(cursor.receiver, &cursor.token)?;
+            cursor.token.version = self.fix_fence(cursor)?;
             let first = cursor.progress(Vec::new());
             // The caller must receive the token before anything is deleted.
             cursor.done = true;
@@ -124,13 +125,13 @@ impl Model {
         while cursor.token.open_arcs.len() < ACTIVE_ARCS_MAX
             && let Some(rest) = cursor.token.rest
         {
-            let arc = self.map.locate(Position(rest)).arc;
+            let arc = self.requested_ring(&cursor.request.keyspace)?.locate(Position(rest)).arc;
             cursor.token.open_next_arc(arc.expect("a shard of the ring has an arc"));
         }
         let (mut steps, mut failed) = (Vec::new(), None);
         for open_arc in cursor.token.open_arcs.clone() {
             let at = open_arc.arc.start();
-            let shard = self.map.locate(at).id;
+            let shard = self.requested_ring(&cursor.request.keyspace)?.locate(at).id;
             // A multi-shard request reaches the leaders even if forwarding is off.
             let is_one_entity = delete_range::arc_of(at) == open_arc.arc;
             let receiver = self.leader(shard).filter(|_| !is_one_entity).unwrap_or(cursor.receiver);
@@ -186,7 +187,8 @@ impl Model {
         let open_arc = requested.open_arc(request)?;
         let position =
             open_arc.as_ref().map(|token| token.open_arcs[0].arc.start()).or(requested.position);
-        let shard = self.map.locate(position.expect("an atomic delete has an entity"));
+        let shard =
+            self.map.ring(keyspace.ring).locate(position.expect("an atomic delete has an entity"));
         let route = request.only_shard.filter(|route| route.shard != 0);
         self.check_route(shard, route.as_ref())?;
         let from =

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::queue_request::Kind;
 use coracle_proto::{queue_keys, v1};
 
+use super::queue::keyspace_of;
 use crate::session::{Consistency, RequestId};
 use crate::topology::NodeId;
 
@@ -101,7 +101,8 @@ impl RequestLog {
 }
 
 pub(super) fn describe(node: NodeId, operation: &Operation) -> Request {
-    let (none, queues) = ((None, None), QUEUES.to_owned());
+    let none = (None, None);
+    let queues;
     let (method, keyspace, key, (id, route)) = match operation {
         Operation::Get(get) => ("get", &get.keyspace, get.key.clone(), (None, get.route)),
         Operation::BatchGet(batch) => {
@@ -132,6 +133,7 @@ pub(super) fn describe(node: NodeId, operation: &Operation) -> Request {
         }
         Operation::Queue(call) => {
             let (method, id) = describe_queue_call(call);
+            queues = keyspace_of(call).to_owned();
             (method, &queues, queue_keys::prefix(call.queue()), (id, call.route))
         }
         _ => return Request { node, method: "other", ..Request::of(String::new(), Bytes::new()) },

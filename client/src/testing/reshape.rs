@@ -78,7 +78,7 @@ impl Model {
         self.check_initialized()?;
         let (left, index) = self.shard_on_ring(request.left)?;
         let (right, _) = self.shard_on_ring(request.right)?;
-        if left.end == 0 || left.end != right.start {
+        if left.ring != right.ring || left.end == 0 || left.end != right.start {
             let message = "only a shard and its right neighbour merge";
             return Err(Fault::invalid("right", message));
         }

@@ -56,7 +56,7 @@ impl Model {
         let entity = by_prefix.or_else(range);
         let shards: Vec<ShardId> = match entity {
             Some(entity) => vec![self.map.locate_key(&keyspace, entity).id],
-            None => self.map.shards().iter().map(|shard| shard.id).collect(),
+            None => self.map.ring(keyspace.ring).shards().iter().map(|shard| shard.id).collect(),
         };
         let mut highest = self.now_version();
         for shard in &shards {

@@ -23,6 +23,7 @@ use super::FakeCluster;
 use super::faults::{Act, Refusal};
 use super::model::Model;
 use super::range::DeleteCursor;
+use super::rings::view_for;
 use super::scan::ScanCursor;
 use crate::topology::NodeId;
 
@@ -319,18 +320,19 @@ impl ClusterService for FakeNode {
 
     async fn watch_map(
         &self,
-        _: Request<v1::WatchMapRequest>,
+        request: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
         let maps = WatchStream::new(self.cluster.published.subscribe());
+        let maps = maps.map(view_for(request.metadata()));
         let maps = maps.map(|map| Ok(v1::WatchMapResponse { map: Some(map), delta: None }));
         Ok(Response::new(Box::pin(maps)))
     }
 
     async fn get_map(
         &self,
-        _: Request<v1::GetMapRequest>,
+        request: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapResponse>, Status> {
-        let map = Some(self.cluster.state.lock().model.wire_map());
+        let map = Some(view_for(request.metadata())(self.cluster.state.lock().model.wire_map()));
         Ok(Response::new(v1::GetMapResponse { map, delta: None }))
     }
 

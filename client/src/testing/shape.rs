@@ -17,6 +17,8 @@ pub struct Shape {
     pub(super) initialized: bool,
     pub(super) cluster_id: String,
     pub(super) continues: String,
+    /// The rings other than `default`, each with its nodes.
+    pub(super) rings: Vec<(String, Vec<NodeId>)>,
 }
 
 impl Shape {
@@ -43,6 +45,17 @@ impl Shape {
     /// Assigns zones to the nodes round-robin. Default: none.
     pub fn zones<S: Into<String>>(self, zones: impl IntoIterator<Item = S>) -> Shape {
         Shape { zones: zones.into_iter().map(Into::into).collect(), ..self }
+    }
+
+    /// Adds a ring with as many shards as `default`, whose voters are `nodes`. They form a region
+    /// of the ring's name, and the other nodes form the region `home` of `default`.
+    pub fn ring(
+        mut self,
+        name: impl Into<String>,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) -> Shape {
+        self.rings.push((name.into(), nodes.into_iter().collect()));
+        self
     }
 
     /// Makes one node lead all shards. Default: round-robin over the voters.

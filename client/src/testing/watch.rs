@@ -8,7 +8,7 @@ use coracle_proto::entity;
 use coracle_proto::feed::{self, ARC_AHEAD_MS, PAGE_BYTES_MAX, PAGE_CHANGES_MAX};
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::{Arc, Position};
-use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::shard_map::{KeyspaceId, RingId};
 use coracle_proto::v1;
 
 use super::change_log::LogKey;
@@ -19,6 +19,7 @@ use crate::topology::ShardId;
 pub(super) struct WatchCursor {
     request: v1::WatchRequest,
     pub(super) keyspace: KeyspaceId,
+    ring: RingId,
     /// The first key, and the exclusive end if there is one.
     bounds: (Vec<u8>, Option<Vec<u8>>),
     /// The position of the range, if it lies within one entity.
@@ -40,13 +41,22 @@ struct WatchedArc {
 }
 
 impl Model {
-    /// Fixes one version on all shards. `silent` are those that have lost their quorum.
-    pub(super) fn snapshot(&mut self, silent: &BTreeSet<ShardId>) -> Result<u64, Fault> {
+    /// Fixes one version on all shards of the named `rings`, or of `default` without any. `silent`
+    /// are the shards that have lost their quorum.
+    pub(super) fn snapshot(
+        &mut self,
+        rings: &[String],
+        silent: &BTreeSet<ShardId>,
+    ) -> Result<u64, Fault> {
         self.check_initialized()?;
-        match self.map.shards().iter().find(|shard| !self.has_quorum(shard.id, silent)) {
-            Some(shard) => Err(no_quorum(shard.id)),
-            None => Ok(self.fix_version(silent)),
+        for name in rings.iter().map(String::as_str).chain(rings.is_empty().then_some("")) {
+            let unknown = || Fault::invalid("rings", format!("there is no ring {name:?}"));
+            let shards = self.map.ring_named(name).ok_or_else(unknown)?.shards();
+            if let Some(shard) = shards.iter().find(|shard| !self.has_quorum(shard.id, silent)) {
+                return Err(no_quorum(shard.id));
+            }
         }
+        Ok(self.fix_version(silent))
     }
 
     /// Accepts a watch, and returns it with its first response.
@@ -72,6 +82,7 @@ impl Model {
         };
         let mut cursor = WatchCursor {
             keyspace: keyspace.id,
+            ring: keyspace.ring,
             bounds: bounds.ok_or_else(feed::empty_range)?,
             entity: entity.map(|entity| self.map.position_of(keyspace, entity)),
             arcs: arcs.iter().map(part).collect(),
@@ -148,7 +159,7 @@ impl Model {
         for part in std::mem::take(&mut cursor.arcs) {
             let mut rest = Some(part.arc);
             while let Some(whole) = rest {
-                let shard = self.map.locate(whole.start());
+                let shard = self.map.ring(cursor.ring).locate(whole.start());
                 let end = shard.arc.expect("a shard of the ring has an arc").end();
                 let halves = whole.split(Position(end));
                 let arc = halves.map_or(whole, |(left, _)| left);
@@ -169,7 +180,7 @@ impl Model {
     fn fix_version(&mut self, silent: &BTreeSet<ShardId>) -> u64 {
         let version =
             self.groups.values().map(|group| group.clock).fold(self.now_version(), u64::max);
-        let shards = self.map.shards().iter().map(|shard| shard.id);
+        let shards = self.map.data_shards().iter().map(|shard| shard.id);
         let shards: Vec<ShardId> = shards.filter(|shard| self.has_quorum(*shard, silent)).collect();
         for shard in shards {
             self.groups.get_mut(&shard).expect("the shard is in the map").clock = version;

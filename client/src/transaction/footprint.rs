@@ -109,7 +109,7 @@ impl Footprint {
     /// Adds an operation of the caller on a key of `keyspace`.
     pub(super) fn add(&mut self, keyspace: Arc<str>, operation: Operation) -> Result<(), Error> {
         if operation.push_delay.is_some() {
-            self.pushes.push(operation);
+            self.pushes.push(Operation { pushed_from: Some(keyspace), ..operation });
             return Ok(());
         }
         let v1::Operation { key, condition, kind } = operation.wire;

@@ -26,6 +26,7 @@ mod randomness;
 mod refusals;
 mod renewal;
 mod restores;
+mod rings;
 mod watches;
 mod snapshots;
 mod near_cache;

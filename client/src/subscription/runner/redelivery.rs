@@ -44,7 +44,7 @@ impl Runner {
     }
 
     async fn redeliver_all(&self, record: &v1::SubscriptionRecord) -> Result<(), Error> {
-        let queue = letters::queue(&self.client, &self.name)
+        let queue = letters::queue(&self.keyspace, &self.name)
             .visibility_timeout(Settings::of(record).ack_timeout)
             .retries(Retries { attempts: Retries::FOREVER, ..Retries::default() });
         // A time in the future would find the letters that have failed again.
