@@ -662,7 +662,8 @@ impl Retention {
 
     /// Returns whether the map or a local replica shows that changes above a version are missing.
     fn is_gone(&self, keyspace: &Keyspace, after: u64) -> bool {
-        let groups = self.peers.router().parts.host.groups();
+        let mut groups = self.peers.router().parts.host.groups();
+        groups.retain(|group| rings::of_group(group) == Some(keyspace.ring));
         let is_passed = |group: &Arc<Group>| {
             let logged_from = group.change_log_from();
             logged_from.is_some_and(|from| after < from.max(group.threshold(keyspace.id.0)))

@@ -309,6 +309,13 @@ async fn subscriptions_hold_history_only_in_their_ring() {
                  to another ring";
     assert_eq!(retention.unheld(), [stray]);
 
+    // A shard of `default` does not hold the keyspace, and that is no gap.
+    nodes.clock.advance(Duration::from_mins(5));
+    nodes.one.put(put(&key_on(1), "1")).await.unwrap();
+    retention.round().await.unwrap();
+    let lags = retention.subscriptions();
+    assert!(lags[0].lag >= Duration::from_mins(4) && !lags[0].has_gap, "{lags:?}");
+
     // The rounds of `default` now fail, and so hold all its keyspaces, but no others.
     nodes.net.cut.store(true, Ordering::SeqCst);
     for _ in 0..2 {
