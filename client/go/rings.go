@@ -174,12 +174,13 @@ func (c *cluster) checkOneRing(ctx context.Context, ops []Op) error {
 	return nil
 }
 
-// nodeFor returns the node for the next attempt. With several rings, it first finds the call's.
+// nodeFor returns the node for the next attempt. It first looks for a keyspace that the map lacks, since
+// that may be in a ring which the map lacks too.
 func (c *cluster) nodeFor(ctx context.Context, call *call) (*node, error) {
-	if r := c.routes.Load(); r.hasRings() && call.keyspace != "" && r.ringOf(call.keyspace) == nil {
+	if r := c.routes.Load(); len(r.rings) > 0 && call.keyspace != "" && r.ringOf(call.keyspace) == nil {
 		ctx, cancel := context.WithDeadline(ctx, call.deadline)
 		defer cancel()
-		if _, err := c.findRing(ctx, call.keyspace); err != nil {
+		if _, err := c.findRing(ctx, call.keyspace); err != nil && c.routes.Load().hasRings() {
 			return nil, err
 		}
 	}
