@@ -12,7 +12,8 @@ mod phases;
 
 use std::collections::BTreeSet;
 
-use coracle_proto::v1::RecoveryPhase;
+use coracle_proto::rings;
+use coracle_proto::v1::{self, RecoveryPhase};
 
 use crate::args::{Global, RecoverArgs};
 use crate::context::{EnvVars, resolve};
@@ -20,7 +21,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::prompt;
 
-use choose::choose;
+use choose::{choose, choose_ring};
 use compare::{Comparison, recorded_backups};
 use survey::Survey;
 use view::{RecoveryView, State};
@@ -35,7 +36,8 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     let id = crate::world::random_id().max(1);
 
     let survey = Survey::take(&admin, &target, &lost, global).await?;
-    let shown = choose(&survey, &lost, id)?;
+    let ring = choose_ring(&survey.map, args.ring.as_deref())?;
+    let shown = choose(&survey, ring, &lost, id)?;
     let mut view = RecoveryView::of(&shown, &survey);
     if view.state == State::NotNeeded {
         return output.item("Recovery", &view, || view.outcome());
@@ -44,15 +46,19 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
         choose::check_none_empty(&shown)?;
     }
     phases::complete(&admin, &survey, &shown, RecoveryPhase::Check, output).await?;
-    let mut urls = survey.backups();
+    let name = rings::name(&survey.map, ring).to_owned();
+    let mut urls = survey.backups(Some(&name));
+    let has_meta = shown.survivors.iter().all(|survivor| survivor.shard != 0);
     // Once a recovery has begun, the remaining nodes may be the ones that write.
     if view.state == State::Planned && shown.generation == 0 && !args.accept_alive {
-        compare::check_lost(&view.cluster_id, &urls, &args, output).await?;
+        // Under a remaining controller, the backups of other rings go on.
+        let stopped = if has_meta { urls.clone() } else { survey.backups(None) };
+        compare::check_lost(&view.cluster_id, &stopped, &args, output).await?;
     }
     if view.may_lose_keys() {
         // Nodes of release 0.3.0 name none in the survey.
-        if urls.is_empty() && shown.survivors.iter().all(|survivor| survivor.shard != 0) {
-            urls.extend(recorded_backups(&admin).await);
+        if urls.is_empty() && has_meta {
+            urls.extend(recorded_backups(&admin, &name).await);
         }
         view.comparison = Comparison::read(&view.kept, urls.clone(), &args, global).await;
     }
@@ -66,7 +72,7 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
 
     // The prompt may have waited for long, and a lost node may have returned meanwhile.
     let survey = Survey::take(&admin, &target, &lost, global).await?;
-    let plan = choose(&survey, &lost, id)?;
+    let plan = choose(&survey, ring, &lost, id)?;
     if !choose::is_same_loss(&shown, &plan) {
         let what = "nothing was done: the cluster has changed since the plan was shown";
         return Err(Failure::new(Exit::Precondition, what).next("run the same command again"));
@@ -77,7 +83,7 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     }
     let mut view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
     if view.may_lose_keys() {
-        urls.extend(recorded_backups(&admin).await);
+        urls.extend(recorded_backups(&admin, &name).await);
         view.comparison = Comparison::read(&view.kept, urls, &args, global).await;
     }
     output.item("Recovery", &view, || view.outcome())
@@ -86,6 +92,14 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
 /// Formats nodes as `--lost` takes them.
 fn names<'a>(nodes: impl IntoIterator<Item = &'a u64>) -> String {
     nodes.into_iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(",")
+}
+
+/// Formats the flag that names a ring, with a space before it. One ring needs none.
+fn ring_flag(map: &v1::ShardMap, ring: u64) -> String {
+    match rings::has_several(map) {
+        true => format!(" --ring {}", rings::name(map, ring)),
+        false => String::new(),
+    }
 }
 
 #[cfg(test)]

@@ -2,13 +2,16 @@
 //!
 //! Ids and epochs follow from the plan alone, so the nodes agree on them without a quorum. They lie
 //! far above all that the lost nodes can have assigned.
+//!
+//! A plan is for one ring and the meta group. Other rings may stay without a majority.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::{self, NodeState};
-use coracle_proto::{formats, peer};
+use coracle_proto::{formats, layout, peer, rings};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Condition, Operation};
@@ -16,6 +19,7 @@ use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::decide::shard_count;
 use coracle_server_planner::operations_record::{Operations, is_active};
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
+use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
@@ -72,9 +76,12 @@ impl Plan {
         if let Some(node) = proto.lost.iter().find(|node| !is_known(**node)) {
             return Err(format!("the cluster has no node n{node}"));
         }
+        if rings::ids(&map).all(|ring| ring != proto.ring) {
+            return Err(format!("the shard map has no ring with the id {}", proto.ring));
+        }
         let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         let first_replica = replicas.map(|replica| replica.id).max().unwrap_or(0) + lead(&proto);
-        let first_shard = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0) + lead(&proto);
+        let first_shard = last_shard(&map) + lead(&proto);
         let mut groups = Vec::new();
         for (offset, survivor) in (0_u64..).zip(&proto.survivors) {
             let (id, node) = (survivor.shard, survivor.node);
@@ -83,6 +90,7 @@ impl Plan {
             if proto.lost.contains(&node) || !is_known(node) {
                 return Err(format!("shard {id} needs one survivor on a remaining node"));
             }
+            check_region(&map, old, survivor)?;
             let (replica, role) = (first_replica + offset, v1::ReplicaRole::Voter.into());
             let (start, end) = match (survivor.start, survivor.end) {
                 (0, 0) => (old.start, old.end),
@@ -90,6 +98,7 @@ impl Plan {
             };
             let shard = v1::Shard {
                 id: if id == META_SHARD.0 { id } else { first_shard + offset },
+                ring: old.ring,
                 start,
                 end,
                 epoch: old.epoch + lead(&proto),
@@ -99,7 +108,7 @@ impl Plan {
             groups.push(NewGroup { survivor: *survivor, shard, replica });
         }
         for shard in &map.shards {
-            check_parts(shard, &groups, &proto.lost)?;
+            check_parts(shard, &groups, &proto)?;
         }
         Ok(Plan { proto, map, groups })
     }
@@ -121,12 +130,18 @@ impl Plan {
 
     /// Returns whether a new group takes the place of this shard, which the plan's map may lack: a
     /// split's child, a merge's right half, or a group of an earlier generation.
-    pub fn displaces(&self, shard: u64, start: u64) -> bool {
+    pub fn displaces(&self, shard: u64, ring: u64, start: u64) -> bool {
         if shard == META_SHARD.0 || self.map.shards.iter().any(|it| it.id == shard) {
             return self.replaces(shard);
         }
-        let mut new = self.groups.iter().map(|group| &group.shard);
-        new.any(|it| it.id != META_SHARD.0 && (it.start..=it.end.wrapping_sub(1)).contains(&start))
+        self.new_data_shards().any(|it| {
+            (it.ring == ring || Mutant::RecoversAcrossRings.enabled())
+                && (it.start..=it.end.wrapping_sub(1)).contains(&start)
+        })
+    }
+
+    fn new_data_shards(&self) -> impl Iterator<Item = &v1::Shard> {
+        self.groups.iter().map(|group| &group.shard).filter(|it| it.id != META_SHARD.0)
     }
 
     /// Returns the map after the recovery, and the batch that records it, which is empty if that is
@@ -149,8 +164,9 @@ impl Plan {
             return Ok((records.map, Vec::new()));
         }
         self.edit(&mut records)?;
-        let recovery = (self.map.cluster_id.as_str(), self.loss());
-        let backups = begin_all_series(state, recovery, &mut records.operations.last_id, now_ms)?;
+        let loss_of = |ring: &str| self.loss(rings::find(&records.map, ring).ok()?);
+        let (cluster_id, last_id) = (&self.map.cluster_id, &mut records.operations.last_id);
+        let backups = begin_all_series(state, cluster_id, loss_of, last_id, now_ms)?;
         let mut writes = puts(&records, condition);
         writes.extend(backups);
         // A stale policy would bring back revoked grants.
@@ -160,15 +176,18 @@ impl Plan {
         Ok((records.map, writes))
     }
 
-    /// Returns the versions between which writes may be lost.
-    fn loss(&self) -> Loss {
-        let lost_before = HybridTime::at_ms(self.lost_until_ms()).0;
-        let kept_upto = if self.keeps_all_data() { lost_before } else { self.proto.kept_upto };
-        Loss { kept_upto, lost_before }
+    /// Returns the versions between which a ring's writes may be lost. It is `None` if neither
+    /// they nor the records of the ring's backups are affected.
+    fn loss(&self, ring: u64) -> Option<Loss> {
+        let lost_before = self.lost_before();
+        if self.new_data_shards().any(|it| it.ring == ring) {
+            return Some(Loss { kept_upto: self.proto.kept_upto, lost_before });
+        }
+        self.replaces(META_SHARD.0).then_some(Loss { kept_upto: lost_before, lost_before })
     }
 
-    fn keeps_all_data(&self) -> bool {
-        self.groups.iter().all(|group| group.shard.id == META_SHARD.0)
+    fn lost_before(&self) -> u64 {
+        HybridTime::at_ms(self.lost_until_ms()).0
     }
 
     /// Puts the new groups into the records, and marks the lost nodes as gone.
@@ -178,9 +197,12 @@ impl Plan {
         }
         let map = &mut records.map;
         // Validating the map finds an arc that has changed otherwise.
-        map.shards.retain(|shard| !self.displaces(shard.id, shard.start));
-        map.shards.extend(self.groups.iter().map(|group| group.shard.clone()));
-        map.shards.sort_by_key(|shard| (shard.id != META_SHARD.0, shard.start));
+        map.shards.retain(|shard| !self.displaces(shard.id, shard.ring, shard.start));
+        // A ring may have been removed since the plan was made.
+        let known: Vec<u64> = rings::ids(map).collect();
+        let new = self.groups.iter().map(|group| group.shard.clone());
+        map.shards.extend(new.filter(|shard| known.contains(&shard.ring)));
+        map.shards.sort_by_key(|shard| (shard.id != META_SHARD.0, shard.ring, shard.start));
         for node in map.nodes.iter_mut().filter(|node| self.proto.lost.contains(&node.id)) {
             node.set_state(NodeState::Gone);
         }
@@ -197,25 +219,30 @@ impl Plan {
         losses.nodes.extend(&self.proto.lost);
         losses.nodes.sort_unstable();
         losses.nodes.dedup();
-        let mut keyspaces: Vec<_> = map.keyspaces.iter_mut().collect();
-        keyspaces.retain(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED);
         if self.replaces(META_SHARD.0) {
             // Shards may have revisions that the map has lost, and would take it for outdated.
-            keyspaces.iter_mut().for_each(|it| it.revision += lead(&self.proto));
+            live_keyspaces(map).for_each(|it| it.revision += lead(&self.proto));
         }
-        if self.keeps_all_data() {
-            return;
+        for ring in self.new_data_shards().map(|it| it.ring).collect::<BTreeSet<u64>>() {
+            self.record_lost_writes(map, ring);
         }
-        let lost_before = self.loss().lost_before;
+    }
+
+    fn record_lost_writes(&self, map: &mut v1::ShardMap, ring: u64) {
+        let (kept_upto, lost_before) = (self.proto.kept_upto, self.lost_before());
         // Older releases ignore `lost_before`. It describes one loss, so no reader passes an
         // earlier one.
-        let readable_from = if formats::from_wire(map.active_version) >= formats::FULLER_RECORDS {
-            losses.kept_upto = self.proto.kept_upto;
-            std::mem::replace(&mut losses.lost_before, lost_before)
-        } else {
-            lost_before
-        };
-        for keyspace in keyspaces {
+        let mut readable_from = lost_before;
+        if formats::from_wire(map.active_version) >= formats::FULLER_RECORDS {
+            (_, readable_from) = rings::losses(map, ring);
+            if ring == rings::DEFAULT {
+                let losses = map.losses.get_or_insert_default();
+                (losses.kept_upto, losses.lost_before) = (kept_upto, lost_before);
+            } else if let Some(entry) = map.rings.iter_mut().find(|it| it.id == ring) {
+                (entry.kept_upto, entry.lost_before) = (kept_upto, lost_before);
+            }
+        }
+        for keyspace in live_keyspaces(map).filter(|it| it.ring == ring) {
             keyspace.readable_from = keyspace.readable_from.max(readable_from);
             // The revision's entry moves the clocks of idle groups past the loss.
             keyspace.revision += 1;
@@ -234,7 +261,7 @@ impl Plan {
             ids.next_node = nodes.fold(ids.next_node, u64::max) + SHORT_ID_LEAD;
             let keyspaces = map.keyspaces.iter().map(|keyspace| keyspace.id + 1);
             ids.next_keyspace = keyspaces.fold(ids.next_keyspace, u32::max) + ID_LEAD as u32;
-            ids.next_shard += ID_LEAD;
+            ids.next_shard = ids.next_shard.max(last_shard(map) + 1) + ID_LEAD;
             records.operations.last_id += SHORT_ID_LEAD;
         }
     }
@@ -262,13 +289,57 @@ fn lead(plan: &v1::RecoveryPlan) -> u64 {
     ID_LEAD * (u64::from(plan.generation) + 1)
 }
 
-/// Checks that a shard keeps its majority, or that the arcs of its new groups make up its own.
-fn check_parts(shard: &v1::Shard, groups: &[NewGroup], lost: &[u64]) -> Result<(), String> {
+/// Returns the highest id that a shard or a ring is known to have had.
+fn last_shard(map: &v1::ShardMap) -> u64 {
+    let listed = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0);
+    // Nodes of earlier releases must derive the same ids.
+    if formats::from_wire(map.active_version) < formats::RINGS {
+        return listed;
+    }
+    // A removed ring has used further ids, and so may a meta group that was rebuilt before.
+    listed.max(map.new_shards_from.saturating_sub(1))
+}
+
+fn live_keyspaces(map: &mut v1::ShardMap) -> impl Iterator<Item = &mut v1::Keyspace> {
+    map.keyspaces
+        .iter_mut()
+        .filter(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED)
+}
+
+/// Checks that a new group takes no keys to a node outside its ring. A survivor may lie in a
+/// dropped region, which still holds the keys anyway.
+fn check_region(
+    map: &v1::ShardMap,
+    old: &v1::Shard,
+    survivor: &v1::Survivor,
+) -> Result<(), String> {
+    if old.id == META_SHARD.0 || !rings::has_several(map) {
+        return Ok(());
+    }
+    let node = survivor.node;
+    let region = map.nodes.iter().find(|it| it.id == node).map(|it| &it.region);
+    if layout::of(map, old.ring).iter().any(|it| Some(&it.region) == region)
+        || (survivor.replica != 0 && rings::nodes(map, old.ring).contains(&node))
+    {
+        return Ok(());
+    }
+    let (id, ring) = (old.id, rings::name(map, old.ring));
+    Err(format!("shard {id} cannot be rebuilt on n{node}, which is outside the ring {ring}"))
+}
+
+/// Checks that the arcs of a shard's new groups make up its own. Without any, it must keep its
+/// majority, or belong to another ring than the plan's.
+fn check_parts(
+    shard: &v1::Shard,
+    groups: &[NewGroup],
+    plan: &v1::RecoveryPlan,
+) -> Result<(), String> {
     let parts = groups.iter().filter(|it| it.survivor.shard == shard.id).map(|it| &it.shard);
     let (starts, ends): (Vec<u64>, Vec<u64>) = parts.map(|it| (it.start, it.end)).unzip();
     let id = shard.id;
     match ends.split_last() {
-        None if may_have_majority(shard, lost) => Ok(()),
+        None if id != META_SHARD.0 && shard.ring != plan.ring => Ok(()),
+        None if may_have_majority(shard, &plan.lost) => Ok(()),
         None => Err(format!(
             "shard {id} has lost its majority, and the plan does not rebuild it: repeat `coracle \
              recover`"
@@ -375,6 +446,7 @@ mod tests {
             time_ms: 5_000,
             kept_upto: 40,
             generation: 0,
+            ring: rings::DEFAULT,
             survivors: shards.iter().map(survivor).collect(),
         })
     }
@@ -459,5 +531,97 @@ mod tests {
         assert!(map.epoch > plan.first_epoch() && operations.list.is_empty());
         assert!(ids.next_node > 5 && ids.next_shard > ID_LEAD + 3);
         assert!(plan.groups.iter().all(|group| group.replica < ids.next_replica));
+    }
+
+    const US: u64 = 6;
+
+    /// Adds the ring `us`, whose only shard is on nodes 6 to 8 in `iad`. Node 9 is there too, and
+    /// the others are in `fra`.
+    fn two_rings() -> v1::ShardMap {
+        let mut map = v1::ShardMap { active_version: formats::RINGS, ..map(9) };
+        let state = NodeState::Active.into();
+        map.nodes.extend((6..=9).map(|id| v1::Node { id, state, ..Default::default() }));
+        for node in &mut map.nodes {
+            node.region = if node.id < 6 { "fra" } else { "iad" }.to_owned();
+        }
+        let voter = |node| v1::Replica { id: 60 + node, node, role: 1, ..Default::default() };
+        let replicas = (6..=8).map(voter).collect();
+        map.shards.push(v1::Shard { id: US, ring: US, epoch: 1, replicas, ..Default::default() });
+        map.rings.push(v1::Ring { id: US, name: "us".to_owned(), ..Default::default() });
+        for (ring, region) in [(rings::DEFAULT, "fra"), (US, "iad")] {
+            let region = v1::RegionReplicas { region: region.into(), voters: 3, read_replicas: 0 };
+            layout::set(&mut map, ring, vec![region]);
+        }
+        map
+    }
+
+    /// Plans the recovery of a ring. Each survivor has its shard, node and replica.
+    fn ring_plan(
+        (map, ring): (v1::ShardMap, u64),
+        lost: &[u64],
+        survivors: &[(u64, u64, u64)],
+    ) -> Result<Plan, String> {
+        let survivor =
+            |(shard, node, replica)| v1::Survivor { shard, node, replica, start: 0, end: 0 };
+        let survivors = survivors.iter().copied().map(survivor).collect();
+        let (map, lost) = (Some(map), lost.to_vec());
+        Plan::new(v1::RecoveryPlan { map, ring, lost, survivors, ..plan(&[0, 1])?.proto })
+    }
+
+    #[test]
+    fn plan_must_rebuild_only_its_ring_and_the_meta_group() {
+        let lost = [2, 3, 7, 8];
+        let plan = |ring, survivors: &[_]| ring_plan((two_rings(), ring), &lost, survivors);
+        assert!(plan(US, &[(0, 1, 1), (US, 6, 66)]).is_ok());
+        assert!(plan(0, &[(0, 1, 1), (1, 1, 11)]).is_ok());
+        assert!(plan(US, &[(0, 1, 1)]).unwrap_err().contains("shard 6 has lost its majority"));
+        assert!(plan(US, &[(US, 6, 66)]).unwrap_err().contains("shard 0 has lost its majority"));
+        assert!(plan(77, &[(0, 1, 1)]).unwrap_err().contains("no ring"));
+    }
+
+    #[test]
+    fn new_groups_stay_in_their_ring() {
+        let plan = |node| ring_plan((two_rings(), US), &[6, 7, 8], &[(US, node, 0)]);
+        assert!(plan(1).unwrap_err().contains("outside the ring us"));
+        let plan = plan(9).unwrap();
+        assert!(plan.displaces(99, US, 5) && !plan.displaces(99, rings::DEFAULT, 5));
+        let mut records = first_records(&plan);
+        plan.edit(&mut records).unwrap();
+        let shards: Vec<_> = records.map.shards.iter().map(|it| (it.id, it.ring)).collect();
+        assert_eq!(shards, [(0, 0), (1, 0), (2, 0), (ID_LEAD + US, US)]);
+    }
+
+    #[test]
+    fn only_the_recovered_ring_loses_writes() {
+        let plan = ring_plan((two_rings(), US), &[7, 8], &[(US, 6, 66)]).unwrap();
+        let keyspace = |id, ring| v1::Keyspace { id, ring, ..Default::default() };
+        let mut map =
+            v1::ShardMap { keyspaces: vec![keyspace(1, 0), keyspace(2, US)], ..two_rings() };
+        plan.record_losses(&mut map);
+        let losses = [rings::DEFAULT, US].map(|ring| rings::losses(&map, ring));
+        assert_eq!(losses, [(0, 0), (40, plan.lost_before())]);
+        assert_eq!(map.losses.unwrap().nodes, [7, 8]);
+        assert_eq!(map.keyspaces.iter().map(|it| it.revision).collect::<Vec<_>>(), [0, 1]);
+        assert!(plan.loss(rings::DEFAULT).is_none() && plan.loss(US).is_some());
+    }
+
+    #[test]
+    fn destroyed_home_region_is_recovered_after_the_meta_group_with_unused_ids() {
+        let lost = [1, 2, 3, 4, 5];
+        let map = v1::ShardMap { new_shards_from: 3 * ID_LEAD, ..two_rings() };
+        let first = ring_plan((map, US), &lost, &[(0, 6, 0)]).unwrap();
+        let mut records = first_records(&first);
+        first.edit(&mut records).unwrap();
+        assert_eq!(records.map.shards[1..], first.map.shards[1..]);
+        assert_eq!(records.ids.next_shard, 4 * ID_LEAD);
+
+        let (region, state) = ("fra".to_owned(), NodeState::Active.into());
+        records.map.nodes.push(v1::Node { id: 110, region, state, ..Default::default() });
+        let second =
+            ring_plan((records.map.clone(), 0), &lost, &[(1, 110, 0), (2, 110, 0)]).unwrap();
+        assert!(second.new_data_shards().all(|it| it.id >= records.ids.next_shard + ID_LEAD - 1));
+        second.edit(&mut records).unwrap();
+        assert_eq!(records.map.shards[3], first.map.shards[3]);
+        assert_eq!(rings::losses(&records.map, US), (0, 0));
     }
 }

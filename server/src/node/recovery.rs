@@ -17,6 +17,7 @@ use coracle_raft::host::Rebuild;
 use coracle_raft::types::{NodeId, Role};
 use coracle_server_control::recovery::{LOST_MARGIN, Plan};
 use coracle_storage::ReplicaId;
+use coracle_storage_env::Mutant;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -119,6 +120,10 @@ impl NodeRecovery {
                 }
                 continue;
             }
+            // Under the same meta group, the other rings go on as they are.
+            if ring_of(&group) != plan.proto.ring && !plan.replaces(META_SHARD.0) {
+                continue;
+            }
             let map = newer.as_ref().filter(|_| !plan.replaces(META_SHARD.0)).unwrap_or(&plan.map);
             let survey = member.host.survey(&group).await;
             let survey = survey.map_err(|error| unreadable(member, &group, &error))?;
@@ -137,22 +142,7 @@ impl NodeRecovery {
                 ));
             }
         }
-        let replicas = self.replicas(member, &plan.proto.lost).await?;
-        for new in plan.groups.iter().filter(|new| new.survivor.node == local) {
-            let v1::Survivor { shard, replica, .. } = new.survivor;
-            let holds_arc = |it: &v1::SurveyedReplica| {
-                (it.shard == META_SHARD.0) == (shard == META_SHARD.0)
-                    && it.start <= new.shard.start
-                    && new.shard.end.wrapping_sub(1) <= it.end.wrapping_sub(1)
-            };
-            if replica != 0 && !replicas.iter().any(|it| it.replica == replica && holds_arc(it)) {
-                return refuse(format!(
-                    "has no intact replica {replica} with the arc of shard {shard}: repeat \
-                     `coracle recover`"
-                ));
-            }
-        }
-        Ok(())
+        check_survivors(member, plan, &self.replicas(member, &plan.proto.lost).await?)
     }
 
     /// Describes the intact replicas: those that run, and those that a plan has stopped.
@@ -263,6 +253,7 @@ impl Recoverable for NodeRecovery {
         let member = self.ctx.member().ok_or_else(still_starting)?;
         let replicas = self.replicas(&member, lost).await?;
         let backups = member.control.records.local_backup_urls().await;
+        let (backups, backup_rings) = backups.into_iter().unzip();
         let peers = self.ctx.transport.peers().into_iter().map(|peer| peer.node);
         Ok(v1::SurveyNodeResponse {
             node: member.identity.node.0,
@@ -273,6 +264,7 @@ impl Recoverable for NodeRecovery {
             replicas,
             unfinished: self.ctx.unfinished_recovery(),
             backups,
+            backup_rings,
         })
     }
 
@@ -309,6 +301,32 @@ impl Recoverable for NodeRecovery {
             _ => Ok(answer(Some(WORKING.to_owned()))),
         }
     }
+}
+
+/// Refuses a plan unless each survivor on this node is among the intact `replicas`, and covers the
+/// arc of its new group.
+fn check_survivors(
+    member: &Member,
+    plan: &Plan,
+    replicas: &[v1::SurveyedReplica],
+) -> Result<(), Fault> {
+    for new in plan.groups.iter().filter(|new| new.survivor.node == member.identity.node.0) {
+        let v1::Survivor { shard, replica, .. } = new.survivor;
+        let holds_arc = |it: &v1::SurveyedReplica| {
+            (it.shard == META_SHARD.0) == (shard == META_SHARD.0)
+                && (it.ring == new.shard.ring || Mutant::RecoversAcrossRings.enabled())
+                && it.start <= new.shard.start
+                && new.shard.end.wrapping_sub(1) <= it.end.wrapping_sub(1)
+        };
+        if replica != 0 && !replicas.iter().any(|it| it.replica == replica && holds_arc(it)) {
+            let why = format!(
+                "has no intact replica {replica} with the arc of shard {shard}: repeat `coracle \
+                 recover`"
+            );
+            return Err(refusal(member, &why));
+        }
+    }
+    Ok(())
 }
 
 /// Builds the new groups whose survivors are on this node.
@@ -351,6 +369,7 @@ async fn describe(
     let (start, end) = survey.descriptor.as_ref().and_then(|it| it.arc).unwrap_or_default();
     Ok(v1::SurveyedReplica {
         shard: group.shard().0,
+        ring: survey.descriptor.as_ref().map_or(0, |it| it.ring),
         replica: group.replica().0,
         last_term: survey.last.term,
         last_index: survey.last.index,
@@ -376,9 +395,13 @@ fn settled_clock(group: &Group) -> u64 {
 /// Returns whether one of the plan's groups takes the place of a replica's.
 fn is_displaced(group: &Group, plan: &Plan) -> bool {
     match group.descriptor().and_then(|it| it.arc) {
-        Some((start, _)) => plan.displaces(group.shard().0, start),
+        Some((start, _)) => plan.displaces(group.shard().0, ring_of(group), start),
         None => plan.replaces(group.shard().0),
     }
+}
+
+fn ring_of(group: &Group) -> u64 {
+    group.descriptor().map_or(0, |it| it.ring)
 }
 
 /// Returns the local replicas that could be survivors.
@@ -401,7 +424,7 @@ fn is_ahead_of_map(group: &Group, map: &v1::ShardMap) -> bool {
 
 fn descriptor_of(shard: &v1::Shard) -> Descriptor {
     let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
-    Descriptor { shard: shard.id, arc, epoch: shard.epoch }
+    Descriptor { shard: shard.id, ring: shard.ring, arc, epoch: shard.epoch }
 }
 
 /// Builds a refusal whose subject is this node.

@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 use crate::node_pods::Pods;
 use crate::service_harness::{get, put};
 
-const LONG: Duration = Duration::from_secs(60);
+pub(crate) const LONG: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 const SETTING: (&str, &str) = ("storage.log_bytes_target", "64MiB");
 const KEYS: usize = 24;
-const PHASES: [RecoveryPhase; 5] = [
+pub(crate) const PHASES: [RecoveryPhase; 5] = [
     RecoveryPhase::Check,
     RecoveryPhase::ShutOut,
     RecoveryPhase::Form,
@@ -34,7 +34,7 @@ struct Cluster {
 }
 
 /// Polls until `attempt` succeeds, and fails with its last error.
-async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
+pub(crate) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + LONG;
     loop {
         match attempt().await {
@@ -45,7 +45,7 @@ async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T
     }
 }
 
-fn ensure(holds: bool, why: String) -> Result<(), String> {
+pub(crate) fn ensure(holds: bool, why: String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why) }
 }
 
@@ -185,7 +185,7 @@ impl Cluster {
     }
 }
 
-fn text(status: tonic::Status) -> String {
+pub(crate) fn text(status: tonic::Status) -> String {
     status.to_string()
 }
 
@@ -213,6 +213,7 @@ fn plan(lost: &[u64], surveys: &[v1::SurveyNodeResponse]) -> v1::RecoveryPlan {
         survivors: survivors.collect(),
         kept_upto: 0,
         generation: 0,
+        ring: 0,
     }
 }
 

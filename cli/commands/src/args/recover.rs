@@ -20,6 +20,9 @@ pub struct RecoverArgs {
     #[arg(long, required = true, value_name = "A,B", value_delimiter = ',')]
     #[arg(value_parser = parse_node)]
     pub lost: Vec<NodeId>,
+    /// The ring to recover, together with the meta group; required if there are several
+    #[arg(long, value_name = "NAME")]
+    pub ring: Option<String>,
     /// Let shards without any remaining replica begin empty; a backup can fill them afterwards
     #[arg(long)]
     pub empty: bool,

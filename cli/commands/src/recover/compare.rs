@@ -11,12 +11,12 @@ use coracle_backup::location::Location;
 use coracle_backup::manifest::Manifest;
 use coracle_client::{Admin, EntityRule};
 use coracle_proto::limits::CLOCK_BOUND;
-use coracle_proto::{ring, v1};
+use coracle_proto::{ring, rings, v1};
 use futures_util::future::{join_all, try_join_all};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::survey::Survey;
+use super::survey::{Survey, is_ring};
 use crate::args::{Global, LocationArgs, RecoverArgs};
 use crate::backup::alive;
 use crate::backup::source::{self, parse_url, words};
@@ -31,10 +31,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// What a recovery keeps of the data shards that it rebuilds.
+/// What a recovery keeps of the shards of its ring that it rebuilds.
 #[derive(Debug)]
 pub(super) struct Kept {
     cluster_id: String,
+    /// The ring's name.
+    ring: String,
     /// The remaining nodes.
     nodes: Vec<u64>,
     /// The names of the keyspaces that they know.
@@ -103,7 +105,10 @@ impl Kept {
     /// Takes the clocks of a plan's survivors.
     pub(super) fn of(plan: &v1::RecoveryPlan, survey: &Survey) -> Kept {
         let replicas = || survey.nodes.values().flat_map(|node| &node.report.replicas);
-        let survivors = plan.survivors.iter().filter(|it| it.shard != 0 && it.replica != 0);
+        let map = plan.map.as_ref().unwrap_or(&survey.map);
+        let own: BTreeSet<u64> = rings::shards(map, plan.ring).map(|it| it.id).collect();
+        let survivors =
+            plan.survivors.iter().filter(|it| own.contains(&it.shard) && it.replica != 0);
         let arcs = survivors.filter_map(|survivor| {
             // The clock of a group that an earlier plan has formed lies above the lost writes.
             let own = replicas().find(|it| it.replica == survivor.replica && plan.generation == 0);
@@ -113,6 +118,7 @@ impl Kept {
         let lost_until_ms = plan.time_ms + 2 * CLOCK_BOUND.as_millis() as u64;
         Kept {
             cluster_id: survey.map.cluster_id.clone(),
+            ring: rings::name(map, plan.ring).to_owned(),
             nodes: survey.nodes.keys().copied().collect(),
             keyspaces: survey.map.keyspaces.iter().map(|it| it.name.clone()).collect(),
             arcs: arcs.collect(),
@@ -139,14 +145,19 @@ impl Kept {
     }
 }
 
-/// Asks the cluster for the URLs of its backups. That needs the meta group's majority.
-pub(super) async fn recorded_backups(admin: &Admin) -> Vec<String> {
+/// Asks the cluster for the URLs of a ring's backups. That needs the meta group's majority.
+pub(super) async fn recorded_backups(admin: &Admin, ring: &str) -> Vec<String> {
     let backups = admin.backups().list().await.unwrap_or_default();
-    backups.iter().map(|backup| backup.url()).collect()
+    backups
+        .iter()
+        .filter(|it| is_ring(&it.settings.ring, ring))
+        .map(|backup| backup.url())
+        .collect()
 }
 
 /// Refuses while the cluster still writes to a backup of `args`, or to one at `urls`. A delta needs
-/// a majority of every group, so the remaining nodes cannot be its writers.
+/// a majority of the meta group and of its ring's shards, so the remaining nodes cannot be its
+/// writers.
 pub(super) async fn check_lost(
     cluster_id: &str,
     urls: &[String],
@@ -268,6 +279,9 @@ async fn count(
     // Only a base holds the writes up to this version. An idle shard's clock may lie before it.
     let (mut batches, mut unlisted) = (series.changes(&chain, None), chain.after);
     while let Some(Batch { changes, state, .. }) = batches.next().await? {
+        if !is_ring(state.ring.as_ref().map_or("", |it| it.name.as_str()), &kept.ring) {
+            return Err(Error::Invalid(format!("it is no backup of ring {}", kept.ring)));
+        }
         let mut erased = BTreeMap::new();
         for change in &changes {
             let Some((keyspace, arc)) = kept.lacks(change, &state) else { continue };

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_client::{Admin, Error, ErrorKind};
-use coracle_proto::v1;
+use coracle_proto::layout::DEFAULT_RING;
+use coracle_proto::{rings, v1};
 
 use super::names;
 use crate::args::Global;
@@ -81,9 +82,19 @@ impl Survey {
         Ok(survey)
     }
 
-    /// Lists the URLs of the backups that any replica of the meta group knows, some repeatedly.
-    pub(super) fn backups(&self) -> Vec<String> {
-        self.nodes.values().flat_map(|node| node.report.backups.clone()).collect()
+    /// Lists the URLs of the backups that any replica of the meta group knows, some repeatedly:
+    /// those of the named ring, or of all.
+    pub(super) fn backups(&self, ring: Option<&str>) -> Vec<String> {
+        let mut urls = Vec::new();
+        for Remaining { report, .. } in self.nodes.values() {
+            for (at, url) in report.backups.iter().enumerate() {
+                let own = report.backup_rings.get(at).map_or("", String::as_str);
+                if ring.is_none_or(|ring| is_ring(own, ring)) {
+                    urls.push(url.clone());
+                }
+            }
+        }
+        urls
     }
 
     /// A node that gives no status is skipped, because the marks only guide the choice.
@@ -117,8 +128,12 @@ impl Answers {
     ) -> Result<Survey, Failure> {
         // Once a recovery has recorded its map, the controller may drop the lost nodes from it.
         let plans = || self.reports.values().filter_map(|report| report.unfinished.as_ref());
+        // Rings are recovered one after the other, with the same list.
+        let earlier = map.losses.as_ref().filter(|_| rings::has_several(&map));
         let is_known = |id: u64| {
-            map.nodes.iter().any(|node| node.id == id) || plans().any(|it| it.lost.contains(&id))
+            map.nodes.iter().any(|node| node.id == id)
+                || plans().any(|it| it.lost.contains(&id))
+                || earlier.is_some_and(|it| it.nodes.contains(&id))
         };
         if let Some(id) = lost.iter().find(|id| !is_known(**id)) {
             return Err(
@@ -149,7 +164,14 @@ impl Answers {
             None => Ok(Survey { map, nodes, differing: BTreeSet::new() }),
             Some(first) => {
                 let all = lost.iter().chain(silent.iter().map(|node| &node.id));
-                Err(self.no_answer(first, &names(all.collect::<BTreeSet<_>>())))
+                let all: BTreeSet<u64> = all.copied().collect();
+                let mut failure = self.no_answer(first, &names(&all));
+                for ring in silent_rings(&map, &all) {
+                    let note =
+                        format!("; if the link is only cut, ring {ring} probably still serves");
+                    failure.what.push_str(&printable(&note));
+                }
+                Err(failure)
             }
         }
     }
@@ -179,6 +201,25 @@ impl Answers {
             )
         })
     }
+}
+
+/// Returns whether a backup's setting, which is empty for `default`, names a ring.
+pub(super) fn is_ring(setting: &str, ring: &str) -> bool {
+    setting == ring || (setting.is_empty() && ring == DEFAULT_RING)
+}
+
+/// Names the rings, if there are several, whose voters are all `silent` and not yet gone. A cut
+/// link looks the same as their loss.
+pub(super) fn silent_rings(map: &v1::ShardMap, silent: &BTreeSet<u64>) -> Vec<String> {
+    let members: BTreeSet<u64> =
+        map.nodes.iter().filter(|it| is_member(it)).map(|it| it.id).collect();
+    let is_silent = |ring: &u64| {
+        let replicas = rings::shards(map, *ring).flat_map(|shard| &shard.replicas);
+        let voters = replicas.filter(|it| it.role() == v1::ReplicaRole::Voter).map(|it| it.node);
+        let voters: BTreeSet<u64> = voters.filter(|node| members.contains(node)).collect();
+        rings::has_several(map) && !voters.is_empty() && voters.is_subset(silent)
+    };
+    rings::ids(map).filter(is_silent).map(|ring| rings::name(map, ring).to_owned()).collect()
 }
 
 fn is_member(node: &v1::Node) -> bool {

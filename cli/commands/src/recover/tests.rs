@@ -3,7 +3,7 @@
 use clap::Parser;
 use coracle_backup::successor::{Recovery, Successor};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::{ring, v1};
+use coracle_proto::{layout, ring, v1};
 
 use super::compare::{StandbyView, compare};
 use super::survey::Answers;
@@ -62,7 +62,7 @@ fn survey(reports: Vec<v1::SurveyNodeResponse>) -> Result<Survey, Failure> {
 }
 
 fn plan(reports: Vec<v1::SurveyNodeResponse>) -> Result<v1::RecoveryPlan, Failure> {
-    choose(&survey(reports)?, &lost(), 7)
+    choose(&survey(reports)?, rings::DEFAULT, &lost(), 7)
 }
 
 /// Lists each planned shard with its survivor's node.
@@ -117,7 +117,8 @@ fn equal_and_empty_replicas_go_to_a_region_with_voters() {
     let mut map = map();
     map.nodes[1].region = "fra".to_owned();
     let fra = v1::RegionReplicas { region: "fra".to_owned(), voters: 3, ..Default::default() };
-    map.rings = vec![v1::Ring { name: "default".to_owned(), regions: vec![fra] }];
+    map.rings =
+        vec![v1::Ring { name: "default".to_owned(), regions: vec![fra], ..Default::default() }];
     let held = [(0, 1, 9, false), (1, 1, 9, false)];
     let mut reports = vec![report(1, &held), report(2, &held), report(3, &[])];
     reports.iter_mut().for_each(|report| report.map = Some(map.clone()));
@@ -172,7 +173,7 @@ fn an_empty_replica_is_no_survivor() {
     reports[0].replicas[2].voter_nodes.clear();
     assert_refused(reports.clone(), "no intact replica on the remaining nodes (2)");
     let survey = survey(reports).unwrap();
-    let view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    let view = RecoveryView::of(&choose(&survey, rings::DEFAULT, &lost(), 7).unwrap(), &survey);
     assert!(view.plan().contains("ALL keys in [8000000000000000, 2^64)"), "{}", view.plan());
     assert_eq!(view.emptied, ["8000000000000000-0"]);
 }
@@ -273,7 +274,7 @@ fn a_replica_that_differs_survives_only_with_the_newest_log_and_a_warning() {
         let mut reports = reports();
         reports[1] = report(2, &[(2, 1, index, false)]);
         let survey = Survey { differing: BTreeSet::from([21]), ..survey(reports).unwrap() };
-        let plan = choose(&survey, &lost(), 7).unwrap();
+        let plan = choose(&survey, rings::DEFAULT, &lost(), 7).unwrap();
         assert_eq!(plan.survivors[0].node, node);
         let text = RecoveryView::of(&plan, &survey).plan();
         assert_eq!(text.contains("shard 2 on n1 differed"), node == 1, "{text}");
@@ -286,7 +287,7 @@ fn the_plan_shows_each_arc_with_the_time_of_its_last_write() {
     reports[0].replicas[2].clock_ms = 1_000;
     reports[0].replicas[1].pending_batch_parts = 3;
     let survey = survey(reports).unwrap();
-    let view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    let view = RecoveryView::of(&choose(&survey, rings::DEFAULT, &lost(), 7).unwrap(), &survey);
     let text = view.plan();
     for part in ["Without n4,n5", "[8000000000000000, 2^64)  n1", "00:00:01", "1 other shard"] {
         assert!(text.contains(part), "{part} is not in:\n{text}");
@@ -305,7 +306,7 @@ async fn compared(backup: &Fixture, clock: u64) -> RecoveryView {
         (replica.keeps_majority, replica.clock) = (false, clock);
     }
     let survey = survey(reports).unwrap();
-    let mut view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    let mut view = RecoveryView::of(&choose(&survey, rings::DEFAULT, &lost(), 7).unwrap(), &survey);
     assert!(view.plan().contains("No backup was compared"), "{}", view.plan());
     view.comparison.backups.push(compare(backup.location(), &view.kept).await);
     let (name, url) = ("west".to_owned(), backup.location().url);
@@ -392,4 +393,136 @@ fn the_lost_nodes_must_be_named() {
     let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
     assert!(parses("coracle recover --lost n2,3 --dry-run"));
     assert!(!parses("coracle recover") && !parses("coracle recover --lost n2,"));
+}
+
+const US: u64 = 3;
+
+/// Builds a map with the ring `us`, whose one shard has the id 3. `fra` and `iad` are the nodes of
+/// these regions, and hold all replicas of `default` and of `us`.
+fn two_rings(fra: &[u64], iad: &[u64]) -> v1::ShardMap {
+    let mut map = v1::ShardMap { new_shards_from: US + 1, ..map() };
+    map.shards.push(v1::Shard { id: US, ring: US, ..Default::default() });
+    map.rings.push(v1::Ring { id: US, name: "us".to_owned(), ..Default::default() });
+    for (ring, nodes, region) in [(US, iad, "iad"), (rings::DEFAULT, fra, "fra")] {
+        let voter = |node: &u64| v1::Replica { node: *node, role: 1, ..Default::default() };
+        for shard in map.shards.iter_mut().filter(|it| it.ring == ring) {
+            shard.replicas = nodes.iter().map(voter).collect();
+        }
+        for node in map.nodes.iter_mut().filter(|it| nodes.contains(&it.id)) {
+            node.region = region.to_owned();
+        }
+        let region = v1::RegionReplicas { region: region.to_owned(), voters: 3, read_replicas: 0 };
+        layout::set(&mut map, ring, vec![region]);
+    }
+    map
+}
+
+/// Builds a replica of the ring `us`, which covers all positions and has the highest epoch.
+fn american(node: u64, keeps_majority: bool) -> v1::SurveyedReplica {
+    let like = report(node, &[(0, 9, 99, keeps_majority)]).replicas.remove(0);
+    let (replica, voter_nodes) = (30 + node, vec![1, 2, 3]);
+    v1::SurveyedReplica { shard: US, ring: US, replica, epoch: 9, voter_nodes, ..like }
+}
+
+fn survey_of(map: &v1::ShardMap, mut reports: Vec<v1::SurveyNodeResponse>) -> Survey {
+    reports.iter_mut().for_each(|report| report.map = Some(map.clone()));
+    survey(reports).unwrap()
+}
+
+/// Lists the shard, node and replica of each survivor in the plan for a ring.
+fn chosen_in(survey: &Survey, ring: u64) -> Vec<(u64, u64, u64)> {
+    let plan = choose(survey, ring, &lost(), 7).unwrap();
+    plan.survivors.iter().map(|it| (it.shard, it.node, it.replica)).collect()
+}
+
+#[test]
+fn only_several_rings_need_a_name() {
+    let several = two_rings(&[1], &[2]);
+    assert_eq!(choose_ring(&map(), None).unwrap(), rings::DEFAULT);
+    assert_eq!(choose_ring(&several, Some("us")).unwrap(), US);
+    assert!(choose_ring(&several, None).unwrap_err().what.contains("default, us"));
+    assert!(choose_ring(&several, Some("eu")).unwrap_err().what.contains("no ring"));
+}
+
+#[test]
+fn rings_that_share_nodes_are_recovered_apart_and_each_from_its_own_replicas() {
+    let mut reports = reports();
+    reports[0]
+        .replicas
+        .push(v1::SurveyedReplica { splits_at: vec![3 << 62], ..american(1, false) });
+    let survey = survey_of(&two_rings(&[1, 4, 5], &[1, 4, 5]), reports.clone());
+    assert_eq!(chosen_in(&survey, rings::DEFAULT), [(2, 1, 21)]);
+    assert_eq!(chosen_in(&survey, US), [(US, 1, 31), (US, 1, 31)]);
+
+    let plan = choose(&survey, rings::DEFAULT, &lost(), 7).unwrap();
+    let done = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
+    assert!(
+        done.outcome().contains("coracle recover --ring us --lost n4,n5"),
+        "{}",
+        done.outcome()
+    );
+    reports[1].unfinished = Some(plan);
+    let refused = choose(&survey_of(&survey.map, reports), US, &lost(), 7).unwrap_err();
+    assert!(refused.next.unwrap().contains("recover --ring default --lost n4,n5"));
+}
+
+#[test]
+fn an_empty_shard_begins_only_in_its_rings_regions() {
+    let mut map = two_rings(&[1, 2], &[4, 5]);
+    let refused = choose(&survey_of(&map, reports()), US, &lost(), 7).unwrap_err();
+    assert!(refused.next.unwrap().starts_with("start new nodes in iad"));
+    map.nodes[2].region = "iad".to_owned();
+    let mut reports = reports();
+    // A leftover in another region is no survivor.
+    reports[0].replicas.push(american(1, false));
+    let survey = survey_of(&map, reports);
+    assert_eq!(chosen_in(&survey, US), [(US, 3, 0)]);
+    let plan = choose(&survey, US, &lost(), 7).unwrap();
+    assert!(choose::check_none_empty(&plan).is_err());
+    let done = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
+    assert!(done.outcome().contains("--arc 0-0 --at TIME --ring us"), "{}", done.outcome());
+}
+
+/// Builds the answers of n1 to n3, which hold only the ring `us`.
+fn american_reports() -> Vec<v1::SurveyNodeResponse> {
+    let one =
+        |node| v1::SurveyNodeResponse { replicas: vec![american(node, true)], ..report(node, &[]) };
+    (1..=3).map(one).collect()
+}
+
+#[test]
+fn the_surviving_ring_gets_the_meta_group_and_a_warning_about_the_silent_one() {
+    let survey = survey_of(&two_rings(&[4, 5], &[1, 2, 3]), american_reports());
+    assert_eq!(chosen_in(&survey, US), [(0, 1, 0)]);
+    let plan = choose(&survey, US, &lost(), 7).unwrap();
+    choose::check_none_empty(&plan).unwrap();
+    let text = RecoveryView::of(&plan, &survey).plan();
+    assert!(text.contains("No voter of ring default answers"), "{text}");
+    let refused = choose(&survey, rings::DEFAULT, &lost(), 7).unwrap_err();
+    assert!(refused.next.unwrap().contains("first run this command with --ring us"));
+}
+
+#[test]
+fn another_rings_shard_is_rebuilt_only_if_the_lost_meta_group_would_never_end_its_reshape() {
+    for (has_meta, reshaping, rebuilt) in
+        [(false, true, true), (true, true, false), (false, false, false)]
+    {
+        let mut reports = reports();
+        reports[0].replicas[0].keeps_majority = has_meta;
+        reports[0].replicas.push(v1::SurveyedReplica { reshaping, ..american(1, false) });
+        let survey = survey_of(&two_rings(&[1, 4, 5], &[1, 4, 5]), reports);
+        let found = chosen_in(&survey, rings::DEFAULT).contains(&(US, 1, 31));
+        assert_eq!(found, rebuilt, "{has_meta}, {reshaping}");
+    }
+}
+
+#[test]
+fn only_the_rings_own_backups_are_compared() {
+    let mut reports = reports();
+    reports[0].backups = ["eu", "us", "old"].map(str::to_owned).to_vec();
+    reports[0].backup_rings = ["", "us"].map(str::to_owned).to_vec();
+    let survey = survey(reports).unwrap();
+    assert_eq!(survey.backups(Some("default")), ["eu", "old"]);
+    assert_eq!(survey.backups(Some("us")), ["us"]);
+    assert_eq!(survey.backups(None).len(), 3);
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use coracle_backup::erasures::version_ms;
 use coracle_proto::ring::Arc;
-use coracle_proto::v1;
+use coracle_proto::{rings, v1};
 use coracle_server_diagnosis::shards_with_verb;
 use serde::Serialize;
 
+use super::choose::rings_without_majority;
 use super::compare::{BackupView, Comparison, Kept, StandbyView};
 use super::names;
-use super::survey::Survey;
+use super::survey::{Survey, silent_rings};
 use crate::output::{Column, count_of, plural, render, timestamp};
 use crate::quote::{printable, shell_word};
 
@@ -48,12 +49,21 @@ pub(super) enum State {
 pub(super) struct RecoveryView {
     pub(super) state: State,
     pub(super) cluster_id: String,
+    /// `None` in a cluster with one ring.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ring: Option<String>,
+    /// The other rings in which a shard has no majority.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) rings_without_majority: Vec<String>,
+    /// The rings whose voters are all named as lost, and may be only cut off.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) silent_rings: Vec<String>,
     pub(super) lost: Vec<u64>,
     /// The groups without a majority, in ring order.
     pub(super) groups: Vec<GroupView>,
-    /// Number of shards that keep their majority, without the meta group.
+    /// Number of the ring's shards that keep their majority.
     pub(super) shards_intact: usize,
-    /// The arcs that begin empty, as `restore --arc` takes them.
+    /// The ring's arcs that begin empty, as `restore --arc` takes them.
     pub(super) emptied: Vec<String>,
     /// For each shard that has any, the locks and records of unfinished batches.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -71,6 +81,9 @@ pub(super) struct RecoveryView {
 pub(super) struct GroupView {
     /// Its id before the recovery.
     shard: u64,
+    /// Its ring, if that is another than the recovered one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ring: Option<String>,
     /// `None` for the meta group.
     arc: Option<String>,
     node: u64,
@@ -87,6 +100,9 @@ pub(super) struct GroupView {
 impl RecoveryView {
     pub(super) fn of(plan: &v1::RecoveryPlan, survey: &Survey) -> RecoveryView {
         let map = plan.map.as_ref().unwrap_or(&survey.map);
+        let other_ring = |shard: u64| {
+            Some(rings::of_shard(map, shard)).filter(|ring| shard != 0 && *ring != plan.ring)
+        };
         let group = |survivor: &v1::Survivor| {
             let arc = Arc::new(survivor.start, survivor.end).filter(|_| survivor.shard != 0);
             let node = survey.nodes.get(&survivor.node);
@@ -94,6 +110,7 @@ impl RecoveryView {
             let replica = replicas.find(|replica| replica.replica == survivor.replica);
             GroupView {
                 shard: survivor.shard,
+                ring: other_ring(survivor.shard).map(|ring| rings::name(map, ring).to_owned()),
                 arc: arc.map(|arc| arc.to_string()),
                 node: survivor.node,
                 replica: survivor.replica,
@@ -103,7 +120,10 @@ impl RecoveryView {
             }
         };
         let is_planned = |id: u64| plan.survivors.iter().any(|survivor| survivor.shard == id);
-        let empty = plan.survivors.iter().filter(|it| it.replica == 0 && it.shard != 0);
+        let empty = plan
+            .survivors
+            .iter()
+            .filter(|it| it.replica == 0 && it.shard != 0 && other_ring(it.shard).is_none());
         let stored = || survey.nodes.values().filter_map(|node| node.report.unfinished.as_ref());
         let state = match stored().any(|it| it.id == plan.id) {
             true => State::Unfinished,
@@ -113,11 +133,14 @@ impl RecoveryView {
         RecoveryView {
             state,
             cluster_id: map.cluster_id.clone(),
+            ring: rings::has_several(map).then(|| rings::name(map, plan.ring).to_owned()),
+            rings_without_majority: rings_without_majority(survey, plan.ring),
+            silent_rings: silent_rings(map, &plan.lost.iter().copied().collect()),
             lost: plan.lost.clone(),
             groups: plan.survivors.iter().map(group).collect(),
-            shards_intact: map.shards.iter().filter(|it| it.id != 0 && !is_planned(it.id)).count(),
+            shards_intact: rings::shards(map, plan.ring).filter(|it| !is_planned(it.id)).count(),
             emptied: empty.map(|it| format!("{:x}-{:x}", it.start, it.end)).collect(),
-            pending_batch_parts: pending_batch_parts(survey),
+            pending_batch_parts: pending_batch_parts(survey, plan.ring),
             comparison: Comparison::default(),
             kept: Kept::of(plan, survey),
         }
@@ -171,10 +194,50 @@ impl RecoveryView {
             lines.push(String::new());
             lines.extend(self.compared().iter().map(|line| printable(line)));
         }
+        lines.extend(self.ring_lines().iter().map(|line| printable(line)));
         if self.state == State::Unfinished {
             lines.push("This recovery has begun, and can only be finished.".to_owned());
         }
         lines.join("\n")
+    }
+
+    /// Says what the recovery means for each ring, if there are several.
+    fn ring_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for GroupView { shard, ring, .. } in &self.groups {
+            lines.extend(ring.iter().map(|ring| {
+                format!(
+                    "Shard {shard} of ring {ring} is rebuilt too, because its split or merge would \
+                     never end. Check it against that ring's backup."
+                )
+            }));
+        }
+        lines.dedup();
+        for ring in &self.rings_without_majority {
+            lines.push(format!("Ring {ring} lacks a majority too, and needs its own recovery."));
+        }
+        for ring in self.silent_rings.iter().filter(|_| self.state == State::Planned) {
+            lines.push(format!(
+                "No voter of ring {ring} answers. If the link is only cut, that ring PROBABLY \
+                 STILL SERVES, and this recovery gives up all its keys on those nodes."
+            ));
+        }
+        lines
+    }
+
+    /// Names the commands that recover the other rings, each with its newline.
+    fn further_recoveries(&self) -> String {
+        let lost = names(&self.lost);
+        let line = |ring: &String| {
+            let command = format!("coracle recover --ring {ring} --lost {lost} --dry-run");
+            printable(&format!("Ring {ring} still lacks a majority: {command}")) + "\n"
+        };
+        self.rings_without_majority.iter().map(line).collect()
+    }
+
+    /// Formats the flag that takes a restore to the ring, with a space before it.
+    fn ring_flag(&self) -> String {
+        self.ring.as_ref().map(|ring| format!(" --ring {ring}")).unwrap_or_default()
     }
 
     /// Says what the command has done, and what comes next.
@@ -182,17 +245,24 @@ impl RecoveryView {
         let lost = names(&self.lost);
         match self.state {
             State::NotNeeded => format!(
-                "Nothing to recover: without {lost}, every shard has a majority. Next: coracle \
-                 doctor"
+                "{}Nothing to recover: without {lost}, every shard{} has a majority. Next: coracle \
+                 doctor",
+                self.further_recoveries(),
+                self.ring
+                    .as_ref()
+                    .map(|ring| printable(&format!(" of ring {ring}")))
+                    .unwrap_or_default()
             ),
             State::Planned | State::Unfinished => {
                 "Dry run: nothing was changed. Next: run the command without --dry-run".to_owned()
             }
             State::Recovered => format!(
                 "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
-                 start again.\n{}Next: start new nodes with --join, then: coracle doctor --wait 1h",
+                 start again.\n{}{}Next: start new nodes with --join, then: coracle doctor --wait \
+                 1h",
                 shards_with_verb(&self.shards(), "serves", "serve").to_lowercase(),
-                self.ways_back().iter().map(|line| printable(line) + "\n").collect::<String>()
+                self.ways_back().iter().map(|line| printable(line) + "\n").collect::<String>(),
+                self.further_recoveries()
             ),
         }
     }
@@ -215,6 +285,8 @@ impl RecoveryView {
         }
         match standby {
             Some(standby) => lines.extend(self.standby_lines(standby)),
+            // A cluster with several rings has none.
+            None if self.ring.is_some() => {}
             None => lines.push(
                 "No standby was compared. One may hold later writes: pass --standby CONTEXT."
                     .into(),
@@ -282,8 +354,9 @@ impl RecoveryView {
             let (at, url) = newest.map_or(("TIME".into(), "URL"), |it| (it.0.to_string(), it.1));
             lines.push(format!(
                 "To fill the empty shards: coracle restore {url} --all --in-place --arc {} --at \
-                 {at}",
-                self.emptied.join(",")
+                 {at}{}",
+                self.emptied.join(","),
+                self.ring_flag()
             ));
         }
         if self.kept.arcs.is_empty() {
@@ -321,12 +394,13 @@ impl RecoveryView {
             }));
         }
         lines.push("To bring back the keys that are absent, also those deleted since:".to_owned());
+        let flag = self.ring_flag();
         for name in &backup.lost_keyspaces {
-            lines.push(format!("  coracle restore {words} -k {name} --at {version}"));
+            lines.push(format!("  coracle restore {words} -k {name} --at {version}{flag}"));
         }
         let arcs = arc_words(&backup.arcs);
         lines.push(format!(
-            "  coracle restore {words} --all --in-place --arc {arcs} --at {version}"
+            "  coracle restore {words} --all --in-place --arc {arcs} --at {version}{flag}"
         ));
         lines.push("For lost overwrites and deletions, see docs/disaster.md".to_owned());
         if backup.later_erased > 0 {
@@ -357,10 +431,12 @@ fn arc_words(arcs: &[Arc]) -> String {
     joined.iter().map(|(start, end)| format!("{start:x}-{end:x}")).collect::<Vec<_>>().join(",")
 }
 
-/// Counts the parts of unfinished batches on each shard's newest replica. A shard that keeps its
-/// majority counts too, because the home of its locks may have lost their record.
-fn pending_batch_parts(survey: &Survey) -> BTreeMap<u64, u64> {
+/// Counts the parts of unfinished batches on the newest replica of each of a ring's shards. One
+/// that keeps its majority counts too, because the home of its locks may have lost their
+/// record.
+fn pending_batch_parts(survey: &Survey, ring: u64) -> BTreeMap<u64, u64> {
     let mut replicas: Vec<_> = survey.nodes.values().flat_map(|it| &it.report.replicas).collect();
+    replicas.retain(|it| it.ring == ring);
     replicas.sort_by_key(|it| (it.last_term, it.last_index));
     let mut counts = BTreeMap::new();
     for replica in replicas {
