@@ -21,6 +21,7 @@ pub mod authenticate;
 pub mod response_bytes;
 mod kv_metrics;
 mod pipeline;
+mod rings;
 mod stream_guard;
 pub mod kv;
 pub mod feed;

@@ -91,6 +91,11 @@ impl Audit {
         self.node.store(node, Ordering::Relaxed);
     }
 
+    /// Returns that id; 0 until the node has one.
+    pub(crate) fn node(&self) -> u64 {
+        self.node.load(Ordering::Relaxed)
+    }
+
     /// Queues an event, or counts it as lost. Never waits for the writer or the disk.
     pub fn record(&self, event: Event) {
         if self.sink.is_none() {
@@ -164,7 +169,7 @@ impl Audit {
 
     /// Writes the entries, then a line about any loss that the audit log does not report yet.
     fn write_entries(&self, entries: &[Entry], sync: bool) {
-        let node = Some(self.node.load(Ordering::Relaxed)).filter(|node| *node != 0);
+        let node = Some(self.node()).filter(|node| *node != 0);
         let mut entries = entries.iter().peekable();
         loop {
             let (mut text, mut events) = (String::new(), 0);

@@ -174,7 +174,7 @@ impl coracle_server_base::shard_map::MapSource for LocalMapSource {
 }
 
 /// Cluster commands over the transport.
-pub(super) struct CommandsOverTransport(pub(super) PeerTransport);
+pub(super) struct CommandsOverTransport(pub(super) PeerTransport, pub(super) Arc<Gossip>);
 
 impl PeerCommands for CommandsOverTransport {
     fn command(
@@ -220,6 +220,10 @@ impl PeerCommands for CommandsOverTransport {
             return Some(std::time::Duration::ZERO);
         }
         self.0.since_contact(node)
+    }
+
+    fn round_trip(&self, node: NodeId) -> Option<std::time::Duration> {
+        self.1.round_trip(node)
     }
 
     fn forget(&self, node: NodeId) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::types::NodeId;
 use coracle_server_base::config::Pace;
@@ -38,6 +38,7 @@ use super::gossip::LeaderClock;
 use super::gossip::rollback::LOST_REASON;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
+use super::own_rings::own_rings;
 use super::stored_lease;
 
 impl Member {
@@ -186,13 +187,27 @@ fn spawn_loops(ctx: &Arc<NodeContext>, control: &Arc<ControlPlane>) {
 
 /// Spawns the task that waits for the existing replicas to catch up.
 fn spawn_catch_up(ctx: &Arc<NodeContext>, host: &Arc<Host>, router: &Router) -> Arc<CatchUp> {
-    let groups = host.groups();
+    let mut groups = host.groups();
+    if let Some(map) = ctx.map.current() {
+        let is_awaited = is_awaited(&map, router.node());
+        groups.retain(|group| is_awaited(group.shard()));
+    }
     let catch_up = CatchUp::new(groups.len());
     let admission = router.admission().clone();
     admission.set_starting(!groups.is_empty());
     let wait = catch_up.clone().run(host.clone(), groups, admission, ctx.stop.clone());
     ctx.parts.exec.spawn("starting", Box::pin(wait));
     catch_up
+}
+
+/// Tells the shards that readiness waits for. The node has only read replicas of the other rings,
+/// and those cannot catch up while the link to their voters is cut.
+fn is_awaited(map: &ShardMap, node: NodeId) -> impl Fn(ShardId) -> bool {
+    let own = own_rings(map, node);
+    move |shard| {
+        let is_own = |ring| own.iter().any(|it| it.id() == ring);
+        shard == META_SHARD || map.shard(shard).is_none_or(|it| is_own(it.ring))
+    }
 }
 
 fn new_host(
@@ -368,6 +383,14 @@ mod tests {
     use coracle_storage_env::RealFs;
 
     use super::*;
+    use crate::node::own_rings::tests::{one_ring, two_rings};
+
+    #[test]
+    fn readiness_waits_for_no_read_replica_of_another_ring() {
+        let awaited = |map: ShardMap| [1, 2].map(ShardId).map(is_awaited(&map, NodeId(4)));
+        assert_eq!(awaited(two_rings()), [false, true]);
+        assert_eq!(awaited(one_ring()), [true, true]);
+    }
 
     #[test]
     fn missing_or_unreadable_log_prevents_startup() {

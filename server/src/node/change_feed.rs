@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_proto::peer::{ChangesRequest, ChangesResponse, PollRequest, PolledShard, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{DEFAULT_RING_ID, KeyspaceId, NodeId, RingId};
 use coracle_server_control::{ChangeFeed, ControlPlane, FeedPlace, KeyspaceArc};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::feed::peers::FeedPeers;
@@ -31,9 +31,9 @@ pub(super) fn connect(
     let feed = LocalFeed { peers: Arc::downgrade(peers), retention: Arc::downgrade(retention) };
     control.set_change_feed(Arc::new(feed));
     let control = control.clone();
-    retention.set_backup_cursor(Arc::new(move || {
+    retention.set_backup_cursor(Arc::new(move |ring| {
         let control = control.clone();
-        async move { control.backup_cursor().await }.boxed()
+        async move { control.backup_cursor(ring).await }.boxed()
     }));
 }
 
@@ -46,13 +46,14 @@ struct LocalFeed {
 impl ChangeFeed for LocalFeed {
     fn changed(
         &self,
+        ring: RingId,
         keyspaces: Vec<u32>,
         after: u64,
     ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>> {
         let peers = self.peers.upgrade();
         async move {
             let peers = peers.ok_or_else(stopping)?;
-            changed(&peers, &keyspaces, after).await
+            changed(&peers, ring, &keyspaces, after).await
         }
         .boxed()
     }
@@ -73,21 +74,27 @@ impl ChangeFeed for LocalFeed {
         .boxed()
     }
 
-    fn renew_holds(&self) -> BoxFuture<'static, Result<(), Fault>> {
+    fn renew_holds(&self, ring: RingId) -> BoxFuture<'static, Result<(), Fault>> {
         let retention = self.retention.upgrade();
-        async move { retention.ok_or_else(stopping)?.round_for_backup().await }.boxed()
+        async move { retention.ok_or_else(stopping)?.round_for_backup(ring).await }.boxed()
     }
 }
 
-/// Polls the leader of each shard once.
+/// Polls the leader of each of a ring's shards once.
 async fn changed(
     peers: &FeedPeers,
+    ring: RingId,
     keyspaces: &[u32],
     after: u64,
 ) -> Result<Vec<KeyspaceArc>, Fault> {
     let map = peers.router().current_map()?;
+    let shards = map.ring(ring).shards();
+    // An empty answer would say that nothing has changed.
+    if shards.is_empty() {
+        return Err(not_in_map(&format!("ring {}", ring.0)));
+    }
     let mut by_leader = BTreeMap::<Option<NodeId>, Vec<ShardCursor>>::new();
-    for shard in map.shards() {
+    for shard in shards {
         let Some(arc) = shard.arc else { continue };
         let cursor = ShardCursor { shard: shard.id.0, start: arc.start().0, end: arc.end(), after };
         by_leader.entry(peers.leader_of(shard.id, None)).or_default().push(cursor);
@@ -147,7 +154,13 @@ async fn read_page(
     ctx: &RequestContext,
 ) -> Result<ChangesResponse, Fault> {
     let KeyspaceArc { keyspace, start, end } = place.arc;
-    let shard = peers.router().current_map()?.locate(Position(start)).id.0;
+    let map = peers.router().current_map()?;
+    let ring = match map.keyspace_by_id(KeyspaceId(keyspace)) {
+        Some(keyspace) => keyspace.ring,
+        None if map.has_rings() => return Err(not_in_map(&format!("keyspace {keyspace}"))),
+        None => DEFAULT_RING_ID,
+    };
+    let shard = map.ring(ring).locate(Position(start)).id.0;
     let request = ChangesRequest {
         keyspace,
         cursor: Some(ShardCursor { shard, start, end, after: place.after }),
@@ -158,6 +171,10 @@ async fn read_page(
         ..Default::default()
     };
     peers.changes(request, ctx.deadline).await
+}
+
+fn not_in_map(what: &str) -> Fault {
+    Fault::new(Reason::StaleRoute, format!("this node's shard map has no {what}"))
 }
 
 fn stopping() -> Fault {

@@ -139,7 +139,7 @@ impl NodeContext {
         let lateness = Arc::new(Lateness::default());
         let vitals =
             Vitals::new(parts.fs.clone(), metrics.clone(), audit.clone(), lateness.clone());
-        let access = open_access(&parts, (tls.clone(), audit.clone()), &clocks, &metrics);
+        let access = open_access(&parts, (tls.clone(), audit.clone()), (&clocks, &map), &metrics);
         let audit_closed = CancellationToken::new();
         let (auditing, closed) = (audit.run(stop.clone()), audit_closed.clone().drop_guard());
         parts.exec.spawn("audit log", Box::pin(auditing.map(move |()| drop(closed))));
@@ -205,7 +205,7 @@ impl NodeContext {
     }
 
     pub(crate) fn commands(&self) -> Arc<dyn PeerCommands> {
-        Arc::new(CommandsOverTransport(self.transport.clone()))
+        Arc::new(CommandsOverTransport(self.transport.clone(), self.gossip.clone()))
     }
 
     /// Draws a random number; `what` labels it in the trace. The number is not logged: some are
@@ -236,7 +236,7 @@ fn new_metrics(parts: &NodeParts) -> Arc<Metrics> {
 fn open_access(
     parts: &NodeParts,
     (tls, audit): (Option<Arc<Tls>>, Arc<Audit>),
-    clocks: &Arc<PeerClocks>,
+    (clocks, map): (&Arc<PeerClocks>, &Arc<MapCache>),
     metrics: &Arc<Metrics>,
 ) -> Arc<Access> {
     let config = &parts.config;
@@ -249,6 +249,7 @@ fn open_access(
         exec: parts.exec.clone(),
         clocks: clocks.clone(),
         audit,
+        map: map.clone(),
         metrics: metrics.clone(),
     })
 }

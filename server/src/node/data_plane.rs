@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::RingId;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::apply::history::{PINS_MAX, RETENTION_MS};
@@ -51,20 +52,21 @@ pub(super) struct LocalDataPlane {
 /// seconds, and a checkpoint that comes later fails its attempt.
 #[derive(Default)]
 pub(super) struct PinBudget {
-    /// For each pinned version, when it was pinned and its pins per shard.
-    held: Mutex<Vec<(Instant, usize)>>,
+    /// For each pinned version, when it was pinned, its ring and its pins per shard.
+    held: Mutex<Vec<(Instant, RingId, usize)>>,
 }
 
 impl PinBudget {
-    /// Returns whether a version may take `count` pins in each shard, and counts them if so.
-    fn take(&self, count: usize, now: Instant) -> bool {
+    /// Returns whether a version may take `count` pins in each shard of a ring, and counts them if
+    /// so.
+    fn take(&self, ring: RingId, count: usize, now: Instant) -> bool {
         let mut held = self.held.lock();
-        held.retain(|(at, _)| now.duration_since(*at) < Duration::from_millis(RETENTION_MS));
-        let used: usize = held.iter().map(|(_, count)| count).sum();
+        held.retain(|(at, ..)| now.duration_since(*at) < Duration::from_millis(RETENTION_MS));
+        let used: usize = held.iter().filter(|it| it.1 == ring).map(|(.., count)| count).sum();
         let limit = if used == 0 { VERSION_PINS_MAX } else { OVERLAPPING_PINS_MAX };
         let fits = count > 0 && used + count <= limit;
         if fits {
-            held.push((now, count));
+            held.push((now, ring, count));
         }
         fits
     }
@@ -73,6 +75,7 @@ impl PinBudget {
 impl DataPlane for LocalDataPlane {
     fn fix_version(
         &self,
+        ring: RingId,
         keyspaces: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
@@ -80,7 +83,7 @@ impl DataPlane for LocalDataPlane {
         async move {
             let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
             let ctx = RequestContext::internal(FIX_TIMEOUT);
-            let attempt = || fix_and_pin(&router, &pins, &keyspaces, from, &ctx);
+            let attempt = || fix_and_pin(&router, &pins, ring, &keyspaces, from, &ctx);
             fix_version::retry_stale_routes(&router, &ctx, attempt).await
         }
         .boxed()
@@ -144,15 +147,20 @@ async fn delete_keys(router: &Arc<Router>, keyspace: &str, token: &mut Bytes) ->
     }
 }
 
-/// Fixes one version on all shards, and pins it if the budget allows.
+/// Fixes one version on all shards of a ring, and pins it if the budget allows.
 async fn fix_and_pin(
     router: &Arc<Router>,
     budget: &PinBudget,
+    ring: RingId,
     keyspaces: &[v1::Keyspace],
     from: u64,
     ctx: &RequestContext,
 ) -> Result<FixedRing, Fault> {
-    let (version, fixed) = fix_version::fix_everywhere(router, from, ctx).await?;
+    let (version, fixed) = fix_version::fix_everywhere(router, &[ring], from, ctx).await?;
+    if fixed.is_empty() {
+        let message = format!("this node's shard map has no ring {}", ring.0);
+        return Err(Fault::new(Reason::StaleRoute, message));
+    }
     let (mut routes, mut arcs) = (Vec::new(), Vec::new());
     for (shard, response) in fixed {
         routes.push(v1::Route { shard, shard_epoch: response.epoch });
@@ -161,7 +169,7 @@ async fn fix_and_pin(
         arcs.push(FixedArc { shard, start: response.start, end: response.end, index });
     }
     let pins = pin_requests(&routes, keyspaces, version);
-    if budget.take(pins.len() / routes.len().max(1), Instant::now()) {
+    if budget.take(ring, pins.len() / routes.len(), Instant::now()) {
         pin(router, pins, *ctx).await?;
     }
     Ok(FixedRing { version, arcs })
@@ -213,11 +221,12 @@ mod tests {
 
     #[test]
     fn bases_leave_pins_for_scans() {
-        let (budget, now) = (PinBudget::default(), Instant::now());
+        let (budget, ring, now) = (PinBudget::default(), RingId(0), Instant::now());
         let later = now + Duration::from_millis(RETENTION_MS);
-        assert!(!budget.take(VERSION_PINS_MAX + 1, now));
-        assert!(budget.take(VERSION_PINS_MAX, now) && !budget.take(1, now));
-        let taken = (0..PINS_MAX).filter(|_| budget.take(1, later)).count();
+        assert!(!budget.take(ring, VERSION_PINS_MAX + 1, now));
+        assert!(budget.take(ring, VERSION_PINS_MAX, now) && !budget.take(ring, 1, now));
+        assert!(budget.take(RingId(7), VERSION_PINS_MAX, now), "pins are per shard");
+        let taken = (0..PINS_MAX).filter(|_| budget.take(ring, 1, later)).count();
         assert_eq!(taken, OVERLAPPING_PINS_MAX);
     }
 

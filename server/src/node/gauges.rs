@@ -139,23 +139,31 @@ fn collect_feed(metrics: &Metrics, member: &Member) {
     metrics.watch_lag_seconds.set(member.watches.lag().as_secs_f64());
     let subscriptions = member.retention.subscriptions();
     let (lags, stalls) = (&metrics.subscription_lag_seconds, &metrics.subscription_stalled_seconds);
+    let names: Vec<String> = subscriptions.iter().map(|it| label(&it.ring, &it.name)).collect();
     for family in [lags, stalls] {
-        family.retain(|[name]| subscriptions.iter().any(|subscription| subscription.name == *name));
+        family.retain(|[name]| names.contains(name));
     }
-    for subscription in &subscriptions {
-        lags.with([subscription.name.as_str()]).set(subscription.lag.as_secs_f64());
-        stalls.with([subscription.name.as_str()]).set(subscription.stalled_for.as_secs_f64());
+    for (subscription, name) in subscriptions.iter().zip(&names) {
+        lags.with([name.as_str()]).set(subscription.lag.as_secs_f64());
+        stalls.with([name.as_str()]).set(subscription.stalled_for.as_secs_f64());
     }
     let queues = member.queues.stats();
-    let names: BTreeSet<&str> = queues.iter().map(|queue| queue.name.as_str()).collect();
-    let is_listed = |[name]: &[String; 1]| names.contains(name.as_str());
+    let names: BTreeSet<String> = queues.iter().map(|it| label(&it.ring, &it.name)).collect();
+    let is_listed = |[name]: &[String; 1]| names.contains(name);
     metrics.queue_tasks.retain(is_listed);
     metrics.queue_dead_tasks.retain(is_listed);
     metrics.queue_oldest_age_seconds.retain(is_listed);
     for queue in &queues {
-        let name = [queue.name.as_str()];
+        let name = label(&queue.ring, &queue.name);
+        let name = [name.as_str()];
         metrics.queue_tasks.with(name).set(queue.tasks as i64);
         metrics.queue_dead_tasks.with(name).set(queue.dead as i64);
         metrics.queue_oldest_age_seconds.with(name).set(queue.oldest_age.as_secs_f64());
     }
+}
+
+/// Returns the label of a queue or subscription. Two rings may use one name, so in another ring
+/// than `default` it is `RING/NAME`.
+fn label(ring: &str, name: &str) -> String {
+    if ring.is_empty() { name.to_owned() } else { format!("{ring}/{name}") }
 }

@@ -15,11 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::peer::{KnownNode, Memory, NodeFacts};
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{NodeState, ShardId, ShardMap};
+use coracle_proto::shard_map::{NodeState, Ring, ShardId, ShardMap};
 use coracle_raft::error::GroupError;
 use coracle_raft::host::{Collected, Host};
 use coracle_raft::network::transport::append_committed;
@@ -441,9 +440,9 @@ impl Gossip {
                 let is_futile = remaining > 0 && host.free_disk_space().await == Collected::InVain;
                 // Workers wait for the space of their finished tasks, even if that is too little of
                 // the backlog for a garbage scan.
-                let queues = self.map.current().and_then(|map| Some(map.keyspace(QUEUES)?.id));
-                if let Some(queues) = queues.filter(|_| self.disk_full() && began >= reclaim_at) {
-                    host.reclaim_keyspace(queues.0);
+                let map = self.map.current().filter(|_| self.disk_full() && began >= reclaim_at);
+                for queues in map.iter().flat_map(|map| map.rings()).filter_map(Ring::queues) {
+                    host.reclaim_keyspace(queues.id.0);
                     reclaim_at = Instant::now() + RECLAIM_INTERVAL;
                 }
                 let least = if is_futile { pause * 2 } else { FREE_SPACE_INTERVAL };

@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::shard_map::{NodeId, NodeState, Shard};
+use coracle_proto::shard_map::{NodeId, NodeState, Ring, Shard, ShardMap};
 use coracle_server_diagnosis::{ClaimAdvice, stop_obstacle};
 use futures_util::future::BoxFuture;
 
 use super::catch_up::CATCH_UP_MAX;
 use super::context::{NodeContext, NodeParts};
+use super::own_rings::own_rings;
 use super::{gauges, memory};
 use crate::rpc::health::{Health, HealthStatus};
 use crate::rpc::http::{Check, Probe};
@@ -70,7 +71,7 @@ impl NodeHealth {
     /// Returns a failed check if the node [`is_cut_off`].
     fn cut_off_check(&self) -> Option<Check> {
         let (local, map) = (self.0.member()?.identity.node, self.0.map.current()?);
-        is_cut_off(map.shards(), local, |node| self.0.transport.reach(node)).then(|| Check {
+        is_cut_off(&map, local, |node| self.0.transport.reach(node)).then(|| Check {
             name: "connected",
             ok: false,
             detail: CUT_OFF_MESSAGE.to_owned(),
@@ -106,23 +107,25 @@ impl NodeHealth {
     }
 }
 
-/// Returns whether `local` reaches the quorum of no shard, while the nodes that it has lost may have
-/// one. Clients are then better off elsewhere.
+/// Returns whether `local` reaches the quorum of no shard of its own rings, while the nodes that it
+/// has lost may have one. Clients are then better off elsewhere.
 ///
 /// Nodes that are down form no quorum. So the nodes of a cluster that is starting, or whose other
 /// processes have ended, stay ready, and a StatefulSet goes on to start the rest. A node with only
 /// read replicas stays ready too, for its `any` reads.
-fn is_cut_off(shards: &[Shard], local: NodeId, reach: impl Fn(NodeId) -> Reach) -> bool {
+fn is_cut_off(map: &ShardMap, local: NodeId, reach: impl Fn(NodeId) -> Reach) -> bool {
+    let rings = own_rings(map, local);
+    let shards = || rings.iter().copied().flat_map(Ring::shards);
     let reach = |node| if node == local { Reach::Reached } else { reach(node) };
     let has_quorum = |shard: &Shard, of: Reach| {
         shard.voters().filter(|voter| reach(voter.node) == of).count() * 2 > shard.voters().count()
     };
     let reads_alone = || {
-        shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node == local)
-            && !shards.iter().flat_map(Shard::voters).any(|voter| voter.node == local)
+        shards().flat_map(|shard| &shard.replicas).any(|replica| replica.node == local)
+            && !shards().flat_map(Shard::voters).any(|voter| voter.node == local)
     };
-    !shards.iter().any(|shard| has_quorum(shard, Reach::Reached))
-        && shards.iter().any(|shard| has_quorum(shard, Reach::Lost))
+    !shards().any(|shard| has_quorum(shard, Reach::Reached))
+        && shards().any(|shard| has_quorum(shard, Reach::Lost))
         && !reads_alone()
 }
 
@@ -261,10 +264,10 @@ impl Probe for NodeHealth {
 
 #[cfg(test)]
 mod tests {
-    use coracle_proto::shard_map::ShardMap;
     use coracle_proto::v1;
 
     use super::*;
+    use crate::node::own_rings::tests::two_rings;
 
     #[test]
     fn node_is_cut_off_only_if_the_others_may_serve_without_it() {
@@ -294,9 +297,20 @@ mod tests {
             (5, [Reached, Lost, Lost], true),
             (5, [Down; 3], false),
         ] {
-            let found = is_cut_off(map.shards(), NodeId(local), |node| voters[node.0 as usize - 1]);
+            let found = is_cut_off(&map, NodeId(local), |node| voters[node.0 as usize - 1]);
             assert_eq!(found, expected, "n{local}: {voters:?}");
         }
+    }
+
+    #[test]
+    fn only_its_own_ring_decides_whether_a_node_is_cut_off() {
+        let is_cut_off = |local, lost: &[u64], others| {
+            let reach = |node: NodeId| if lost.contains(&node.0) { Reach::Lost } else { others };
+            is_cut_off(&two_rings(), NodeId(local), reach)
+        };
+        assert!(!is_cut_off(4, &[1, 2, 3], Reach::Reached));
+        assert!(!is_cut_off(4, &[1, 2, 3], Reach::Down), "its ring starts during a cut");
+        assert!(is_cut_off(4, &[5, 6], Reach::Reached));
     }
 
     #[test]

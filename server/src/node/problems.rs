@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::limits::CLOCK_BOUND;
-use coracle_proto::shard_map::{Node, NodeState, ShardId, ShardMap};
+use coracle_proto::shard_map::{DEFAULT_RING_ID, Node, NodeState, Ring, ShardId, ShardMap};
 use coracle_proto::v1::NodeProblem;
 use coracle_raft::host::StalledApply;
 use coracle_raft::space_wait::SpaceWait;
 use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
 use coracle_server_base::rounds::FailingRound;
-use coracle_server_diagnosis::{Problem, span};
+use coracle_server_diagnosis::{Problem, fellow_nodes, span};
 use coracle_server_request::feed::queues::QueueStats;
 use coracle_server_request::feed::retention::SubscriptionLag;
 use coracle_server_request::growth::Growth;
@@ -21,6 +21,7 @@ use coracle_server_request::router::WriteGate;
 use coracle_storage_env::fs::Space;
 
 use super::context::NodeContext;
+use super::own_rings::{may_vote, own_rings};
 use crate::rpc::listener;
 
 /// Clock offset that is reported as a problem. Writes stop at [`CLOCK_BOUND`].
@@ -58,7 +59,7 @@ struct Diagnostics {
     fds: Option<FdUsage>,
     /// Reason for a suspected rollback of the data directory, while unresolved.
     copy_reason: Option<String>,
-    /// Number of nodes with replicas, always including this one, and how many are reachable.
+    /// Number of [`replica_nodes`], and how many are reachable.
     nodes: usize,
     reachable: usize,
     /// Whether every eligible node is needed, so that none can be decommissioned before one is
@@ -162,22 +163,25 @@ fn span_of(duration: Duration) -> String {
 /// Returns the warnings about a queue's dead tasks, and about its other tasks if they are late or
 /// the dead letters of a subscription.
 fn queue_warnings(queue: &QueueStats, has_subscription: impl Fn(&str) -> bool) -> Vec<NodeProblem> {
-    let QueueStats { name, tasks, dead, oldest_age } = queue;
+    let QueueStats { ring, name, tasks, dead, oldest_age } = queue;
     let mut found = Vec::new();
+    let of_ring = if ring.is_empty() { String::new() } else { format!(" of ring {ring}") };
     if let Some(owner) = name.strip_suffix("-failed").filter(|owner| has_subscription(owner))
         && *tasks > 0
     {
-        let detail = format!("subscription {owner} has dead letters: {tasks}");
+        let detail = format!("subscription {owner}{of_ring} has dead letters: {tasks}");
         found.push(feed_warning(Problem::DeadLetters, detail));
     }
     // Dead letters have no workers, and outlive their subscription.
     if *oldest_age >= QUEUE_LATE_AFTER && !name.ends_with("-failed") {
-        let detail =
-            format!("queue {name} has a task that has been due for {}", span_of(*oldest_age));
+        let detail = format!(
+            "queue {name}{of_ring} has a task that has been due for {}",
+            span_of(*oldest_age)
+        );
         found.push(feed_warning(Problem::QueueLate, detail));
     }
     if *dead > 0 {
-        let detail = format!("queue {name} has dead tasks: {dead}");
+        let detail = format!("queue {name}{of_ring} has dead tasks: {dead}");
         found.push(feed_warning(Problem::DeadTasks, detail));
     }
     found
@@ -186,7 +190,7 @@ fn queue_warnings(queue: &QueueStats, has_subscription: impl Fn(&str) -> bool) -
 /// Returns the warning about a subscription that has lost changes, has used half of its time, or
 /// does not advance.
 fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
-    let SubscriptionLag { name, keyspace, lag, keep, has_gap, stalled_for } = subscription;
+    let SubscriptionLag { name, keyspace, lag, keep, has_gap, stalled_for, .. } = subscription;
     let (problem, outcome) = match has_gap {
         true => (Problem::SubscriptionGap, "has lost changes"),
         false if *lag >= *keep / 2 => (Problem::SubscriptionLate, "is late"),
@@ -235,18 +239,31 @@ pub(super) fn space_warning(waits: &[SpaceWait]) -> Option<NodeProblem> {
 }
 
 /// Returns this node and all members with replicas. Other nodes may be long dead without being
-/// declared gone, and shards list a gone node until its replicas are replaced.
+/// declared gone, and shards list a gone node until its replicas are replaced. With several
+/// rings, only the voters of its own count.
 fn replica_nodes(map: &ShardMap, local_node: u64) -> BTreeSet<NodeId> {
+    if map.has_rings() {
+        return fellow_nodes(&map.to_proto(), local_node).into_iter().map(NodeId).collect();
+    }
     let is_member = |id: &NodeId| map.node(*id).is_none_or(|node| node.state != NodeState::Gone);
     let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
     replicas.map(|replica| replica.node).filter(is_member).chain([NodeId(local_node)]).collect()
 }
 
-/// Returns whether some shard needs every active, reachable node for its voters.
-fn has_no_spare(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-    let is_eligible = |node: &&Node| node.state == NodeState::Active && is_reachable(node.id);
-    let nodes = map.nodes().filter(is_eligible).count();
-    map.all_shards().any(|shard| shard.voters().count() >= nodes)
+/// Returns whether some shard of a node's own rings needs every active, reachable node of their
+/// regions for its voters.
+fn has_no_spare(map: &ShardMap, local: NodeId, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+    let lacks_spare = |ring: Ring<'_>| {
+        let is_eligible = |node: &&Node| {
+            node.state == NodeState::Active
+                && is_reachable(node.id)
+                && (!map.has_rings() || may_vote(ring, &node.region))
+        };
+        let nodes = map.nodes().filter(is_eligible).count();
+        let meta = (ring.id() == DEFAULT_RING_ID).then(|| map.meta());
+        ring.shards().iter().chain(meta).any(|shard| shard.voters().count() >= nodes)
+    };
+    own_rings(map, local).into_iter().any(lacks_spare)
 }
 
 impl NodeContext {
@@ -264,7 +281,9 @@ impl NodeContext {
             unheld.map(|why| feed_warning(Problem::SubscriptionNotHeld, why)).collect();
         found.extend(retention.subscriptions().iter().filter_map(subscription_warning));
         for queue in member.queues.stats() {
-            found.extend(queue_warnings(&queue, |name| retention.has_subscription(name)));
+            found.extend(queue_warnings(&queue, |name| {
+                retention.has_subscription(&queue.ring, name)
+            }));
         }
         found.truncate(FEED_WARNINGS_MAX);
         found
@@ -316,7 +335,10 @@ impl NodeContext {
             copy_reason: self.gossip.rollback().wait_reason(),
             nodes: nodes.len(),
             reachable: nodes.iter().filter(|node| is_reachable(**node)).count(),
-            has_no_spare: self.map.current().is_some_and(|map| has_no_spare(&map, is_reachable)),
+            has_no_spare: self
+                .map
+                .current()
+                .is_some_and(|map| has_no_spare(&map, NodeId(local_node), is_reachable)),
             refusing: refusing.collect(),
         }
     }
@@ -336,6 +358,7 @@ mod tests {
     use coracle_proto::v1;
 
     use super::*;
+    use crate::node::own_rings::tests::two_rings;
 
     fn healthy() -> Diagnostics {
         let space = Some(Space { free_bytes: 8 << 30, total_bytes: 16 << 30 });
@@ -400,7 +423,7 @@ mod tests {
     fn only_a_subscriptions_queue_holds_dead_letters() {
         let found = |name: &str, tasks, dead| -> Vec<String> {
             let (name, oldest_age) = (name.to_owned(), Duration::ZERO);
-            let queue = QueueStats { name, tasks, dead, oldest_age };
+            let queue = QueueStats { ring: String::new(), name, tasks, dead, oldest_age };
             queue_warnings(&queue, |it| it == "mailer").into_iter().map(|it| it.detail).collect()
         };
         assert!(found("mailer-failed", 0, 0).is_empty() && found("logins-failed", 9, 0).is_empty());
@@ -412,7 +435,8 @@ mod tests {
     fn a_queue_is_late_by_its_oldest_task_unless_it_holds_dead_letters() {
         let found = |name: &str, minutes| -> Vec<String> {
             let (name, oldest_age) = (name.to_owned(), Duration::from_mins(minutes));
-            let queue = QueueStats { name, tasks: 100_000, dead: 0, oldest_age };
+            let queue =
+                QueueStats { ring: String::new(), name, tasks: 100_000, dead: 0, oldest_age };
             queue_warnings(&queue, |_| false).into_iter().map(|it| it.detail).collect()
         };
         assert!(found("mails", 14).is_empty() && found("mailer-failed", 900).is_empty());
@@ -422,6 +446,7 @@ mod tests {
     #[test]
     fn a_stalled_subscription_is_reported_with_its_oldest_change() {
         let stalled = subscription_warning(&SubscriptionLag {
+            ring: String::new(),
             name: "mailer".to_owned(),
             keyspace: "orders".to_owned(),
             lag: Duration::from_mins(19),
@@ -438,6 +463,7 @@ mod tests {
     fn a_subscription_is_late_from_half_of_its_time() {
         let warning = |lag_minutes: u64, has_gap: bool| {
             subscription_warning(&SubscriptionLag {
+                ring: String::new(),
                 name: "mailer".to_owned(),
                 keyspace: "orders".to_owned(),
                 lag: Duration::from_mins(lag_minutes),
@@ -485,7 +511,7 @@ mod tests {
             };
             ShardMap::from_proto(&map).expect("a valid map")
         };
-        let has_no_spare = |nodes| has_no_spare(&map(nodes), |node| node != NodeId(4));
+        let has_no_spare = |nodes| has_no_spare(&map(nodes), NodeId(1), |node| node != NodeId(4));
         let of_nodes = [3, 4, 5].map(has_no_spare);
         assert_eq!(of_nodes, [true, true, false], "three hold each shard, and n4 is down");
         let map = map(9);
@@ -510,5 +536,21 @@ mod tests {
             (found[1].shards.as_slice(), found[1].detail.as_str()),
             (&[3, 5][..], "the disk of n2 is full")
         );
+    }
+
+    #[test]
+    fn other_rings_count_neither_for_isolation_nor_as_spares() {
+        let map = two_rings();
+        assert_eq!(replica_nodes(&map, 1), [1, 2, 3].map(NodeId).into());
+        assert_eq!(replica_nodes(&map, 5), [4, 5, 6].map(NodeId).into());
+        assert_eq!([1, 5].map(|node| has_no_spare(&map, NodeId(node), |_| true)), [true, false]);
+    }
+
+    #[test]
+    fn a_warning_names_the_ring_of_its_queue() {
+        let (ring, name) = ("us".to_owned(), "mails".to_owned());
+        let queue = QueueStats { ring, name, tasks: 1, dead: 1, oldest_age: Duration::ZERO };
+        let found = queue_warnings(&queue, |_| false);
+        assert_eq!(found[0].detail, "queue mails of ring us has dead tasks: 1");
     }
 }

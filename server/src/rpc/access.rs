@@ -22,6 +22,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::rings::prefix_warning;
+
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -77,7 +79,10 @@ impl AccessService for AccessApi {
             let request = v1::ChangePolicyRequest { change: Some(change.clone()) };
             self.call(Kind::ChangePolicy, &request, within).await
         };
-        Ok(Response::new(rights.audited(action, detail, act).await?))
+        let mut response: v1::ChangePolicyResponse = rights.audited(action, detail, act).await?;
+        let map = self.router.map().current();
+        response.warnings.extend(map.and_then(|map| prefix_warning(&map, &change)));
+        Ok(Response::new(response))
     }
 
     async fn explain(

@@ -23,6 +23,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::rings::role_to_set;
+
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a leadership transfer, which takes at most one election.
@@ -130,7 +132,8 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::SetRingRequest>,
     ) -> Result<Response<v1::SetRingResponse>, Status> {
-        let role = role_for(request.get_ref().validate_only);
+        let map = self.0.control().ok().and_then(|control| control.map.current());
+        let role = role_to_set(map.as_deref(), request.get_ref());
         self.call_controller(elastic::Kind::SetRing, role, request).await
     }
 

@@ -22,6 +22,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::rings::check_caller;
+
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -72,13 +74,17 @@ impl BackupService for BackupApi {
         let (caller, args) = (Caller::of(&request)?, request.get_ref());
         let names: Vec<&str> = args.keyspaces.iter().map(|it| it.name.as_str()).collect();
         let (rights, call) = self.authorize_admin(caller, &names).await?;
-        let act = self.call(Kind::BeginRestore, args, call);
+        let act = async {
+            check_caller(&request, self.router.map().current().as_deref(), "restore")?;
+            self.call(Kind::BeginRestore, args, call).await
+        };
         if args.validate_only {
             return Ok(Response::new(act.await?));
         }
         let (url, version) = (loggable_url(&args.url), args.version);
         let how = if args.in_place { "in place " } else { "" };
-        let detail = format!("restore version {version} of {url} {how}into {names:?}");
+        let abroad = if args.accept_abroad { ", also in other regions" } else { "" };
+        let detail = format!("restore version {version} of {url} {how}into {names:?}{abroad}");
         Ok(Response::new(rights.audited(caller.action(), detail, act).await?))
     }
 

@@ -7,7 +7,7 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::feed::check_log_off;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
+    DEFAULT_KEYSPACE_NAME, DEFAULT_RING_ID, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
 };
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
@@ -21,11 +21,13 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
+use super::rings::knows_rings;
 
+mod default_part;
 mod map_watch;
 mod old_command;
 
-use map_watch::{MapWatcher, Pacer, map_or_delta, with_all_leaders};
+use map_watch::{Audience, MapSender, MapWatcher};
 use old_command::OldWatch;
 
 /// Changes the cluster's keyspaces.
@@ -60,13 +62,13 @@ pub trait Keyspaces: Send + Sync + 'static {
 pub struct ClusterApi {
     router: Arc<Router>,
     keyspaces: Arc<dyn Keyspaces>,
-    pacer: Arc<Pacer>,
+    maps: Arc<MapSender>,
 }
 
 impl ClusterApi {
     /// Creates the service on a router's shard map cache.
     pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterApi {
-        ClusterApi { router, keyspaces, pacer: Arc::default() }
+        ClusterApi { maps: Arc::new(MapSender::new(router.clone())), router, keyspaces }
     }
 
     /// Returns what changing a keyspace needs: the caller's role on the cluster if that suffices,
@@ -111,10 +113,8 @@ impl ClusterService for ClusterApi {
         let role = self.router.map().current().map(|map| map.role()).unwrap_or_default();
         let old = OldWatch::of(&request, role);
         old.map_or(Ok(()), |old| old.check(role))?;
-        let (from_epoch, takes_deltas) =
-            (request.get_ref().from_epoch, have_epoch(&request).is_some());
-        let watcher =
-            MapWatcher::new(self.router.clone(), self.pacer.clone(), from_epoch, takes_deltas);
+        let from_epoch = request.get_ref().from_epoch;
+        let watcher = MapWatcher::new(self.maps.clone(), from_epoch, audience_of(&request));
         let maps = stream::unfold(watcher, |mut watcher| async move {
             let response = watcher.next().await?;
             Some((response, watcher))
@@ -138,14 +138,12 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapResponse>, Status> {
-        let map = self.router.current_map()?;
+        self.router.current_map()?;
+        let marked = self.router.map().marked().expect("the cache marks a map before it shows it");
         if !request.metadata().contains_key(cluster::ANY_ROLE) {
-            map.check_primary()?;
+            marked.map().check_primary()?;
         }
-        let marked = self.router.map().marked().filter(|it| Arc::ptr_eq(it.map(), &map));
-        let delta = marked.zip(have_epoch(&request)).and_then(|(it, have)| it.since_epoch(have));
-        let delta = delta.map(|delta| with_all_leaders(delta, &map));
-        let v1::WatchMapResponse { map, delta } = map_or_delta(&self.router, &map, delta);
+        let v1::WatchMapResponse { map, delta } = self.maps.answer(&marked, audience_of(&request));
         Ok(Response::new(v1::GetMapResponse { map, delta }))
     }
 
@@ -155,7 +153,8 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         self.check_role(request.metadata().contains_key(cluster::ANY_ROLE))?;
         let map = self.router.current_map()?;
-        let live = map.keyspaces().filter(|live| !live.is_deleted());
+        let is_shown = |it: &&Keyspace| it.ring == DEFAULT_RING_ID || knows_rings(&request);
+        let live = map.keyspaces().filter(|live| !live.is_deleted()).filter(is_shown);
         let mut keyspaces: Vec<v1::Keyspace> = live.map(Keyspace::to_proto).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(v1::ListKeyspacesResponse { keyspaces }))
@@ -227,6 +226,10 @@ impl ClusterService for ClusterApi {
         let keyspace = caller.administer(&need, &request, act).await?;
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
     }
+}
+
+fn audience_of<T>(request: &Request<T>) -> Audience {
+    Audience { have_epoch: have_epoch(request), knows_rings: knows_rings(request) }
 }
 
 /// Returns the epoch of the caller's map, if the caller takes deltas.

@@ -85,7 +85,7 @@ impl Feed {
         let charged = rights.charge(ALL_KEYSPACES, (1, 0), false);
         charged.map_err(|fault| rights.report_refusal(action, ALL_KEYSPACES_NAME, fault))?;
         let _permit = self.router.admission().admit(0)?;
-        self.snapshots.fix(ctx.deadline).await
+        self.snapshots.fix(&request.get_ref().rings, ctx.deadline).await
     }
 }
 

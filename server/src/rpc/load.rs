@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::rings::check_load;
 use crate::node::NodeParts;
 
 /// The first wait before an import is repeated. It doubles up to [`RETRY_WAIT_MAX`].
@@ -87,6 +88,7 @@ impl Loads {
     ) -> Result<v1::LoadResponse, Fault> {
         let (map, admission) = (self.router.current_map()?, self.router.admission());
         formats::require(map.active_version(), formats::RESTORE_IMPORTS, "a load")?;
+        check_load(&map, self.router.node(), request)?;
         let file = File::of(request).map_err(|error| Fault::invalid("file", error.to_string()))?;
         let bucket = self.open(&request.url)?;
         let sink = NodeSink { loads: self, caller, ctx };

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey};
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::queue_request::Kind;
@@ -14,7 +14,7 @@ use coracle_proto::v1::queue_service_server::QueueService;
 use coracle_proto::{queue, v1};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::error::mismatched;
-use coracle_server_request::queue::wait_within;
+use coracle_server_request::queue::{check_keyspace, keyspace_name, wait_within};
 use coracle_server_request::router::Router;
 use coracle_server_security::access::Caller;
 use prost::Message;
@@ -79,9 +79,10 @@ impl QueueService for Queues {
         let (call, push) = self.open(request)?;
         queue_keys::check_name("queue", &push.queue, NAME_MAX)?;
         queue_keys::check_body(&push.body)?;
+        call.check_queues(&push.keyspace).await?;
         let (now_ms, id) = self.router.stamp_push(push.request_id)?;
         let put = v1::PutRequest {
-            keyspace: QUEUES.to_owned(),
+            keyspace: keyspace_name(&push.keyspace).to_owned(),
             key: QueueKey::Due(queue::after(now_ms, push.delay_ms), id).encode(&push.queue),
             value: queue::new_record(push.body, now_ms),
             request_id: push.request_id,
@@ -113,7 +114,8 @@ impl QueueService for Queues {
                 return Ok(Response::new(v1::TakeResponse { tasks, served }));
             }
             let wait_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
-            let wait = v1::WaitRequest { queue: take.queue.clone(), wait_ms, take_id };
+            let (keyspace, queue) = (take.keyspace.clone(), take.queue.clone());
+            let wait = v1::WaitRequest { keyspace, queue, wait_ms, take_id };
             // Only the last take proves that no earlier attempt has tasks, also after an error.
             let waited = call.wait(wait).await;
             if !waited.as_ref().is_ok_and(|it| it.applied && !is_decided(it)) {
@@ -156,6 +158,17 @@ impl QueueService for Queues {
 }
 
 impl Call<'_> {
+    /// Checks that the keyspace which a push names, if any, holds queues. The put would not.
+    async fn check_queues(&self, name: &str) -> Result<(), Fault> {
+        if name.is_empty() {
+            return Ok(());
+        }
+        let router = &self.service.router;
+        let id = KeyspaceId(router.keyspace_id(name, &self.ctx).await?);
+        let map = router.current_map()?;
+        map.keyspace_by_id(id).map_or(Ok(()), |keyspace| check_keyspace(&map, keyspace))
+    }
+
     /// Serves an operation as a pipeline would.
     async fn serve(&self, operation: Operation) -> Result<Answer, Fault> {
         let Queues { router, metrics } = self.service;

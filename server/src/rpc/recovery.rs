@@ -5,10 +5,12 @@ use std::sync::Arc;
 use coracle_proto::reason::Fault;
 use coracle_proto::v1::recovery_service_server::RecoveryService;
 use coracle_proto::v1::{self, Role};
+use coracle_server_base::shard_map::MapCache;
 use coracle_server_security::access::{Caller, Need};
 use tonic::{Request, Response, Status};
 
 use super::admin::administer;
+use super::rings::check_caller;
 
 /// The node functions behind the recovery service.
 #[tonic::async_trait]
@@ -24,7 +26,7 @@ pub(crate) trait Recoverable: Send + Sync + 'static {
 }
 
 /// The recovery service of a node.
-pub(crate) struct RecoveryApi(pub(crate) Arc<dyn Recoverable>);
+pub(crate) struct RecoveryApi(pub(crate) Arc<dyn Recoverable>, pub(crate) Arc<MapCache>);
 
 #[tonic::async_trait]
 impl RecoveryService for RecoveryApi {
@@ -32,7 +34,11 @@ impl RecoveryService for RecoveryApi {
         &self,
         request: Request<v1::SurveyNodeRequest>,
     ) -> Result<Response<v1::SurveyNodeResponse>, Status> {
-        administer(&request, Role::Admin, self.0.survey(&request.get_ref().lost)).await
+        let act = async {
+            check_caller(&request, self.1.current().as_deref(), "recover")?;
+            self.0.survey(&request.get_ref().lost).await
+        };
+        administer(&request, Role::Admin, act).await
     }
 
     async fn advance_recovery(
@@ -44,7 +50,10 @@ impl RecoveryService for RecoveryApi {
         if let Some(plan) = &mut audited.plan {
             (plan.map, plan.policy) = (None, None);
         }
-        let act = self.0.clone().advance(request.get_ref().clone());
+        let act = async {
+            check_caller(&request, self.1.current().as_deref(), "recover")?;
+            self.0.clone().advance(request.get_ref().clone()).await
+        };
         let need = Need::cluster(Role::Admin);
         Ok(Response::new(Caller::of(&request)?.administer(&need, &audited, act).await?))
     }

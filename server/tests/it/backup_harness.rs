@@ -121,7 +121,7 @@ impl BackupCluster {
     /// Fixes a version, and returns the upload of the only shard.
     pub(crate) async fn fix(&self) -> peer::Upload {
         let map = self.node.map().unwrap();
-        let (shard, encoded) = (map.shards()[0].id, self.keyspace().encode_to_vec());
+        let (shard, encoded) = (map.default_ring().shards()[0].id, self.keyspace().encode_to_vec());
         let group = self.node.host().unwrap().group(shard).unwrap();
         let fixed = group.fix_version(None).await.unwrap();
         let applied = group.wait_for_version(fixed, Instant::now() + LONG).await.unwrap();

@@ -19,6 +19,7 @@ mod node_lifecycle;
 mod node_pods;
 mod node_recovery;
 mod node_releases;
+mod node_rings;
 mod node_starts;
 mod node_traces;
 mod node_upgrade;

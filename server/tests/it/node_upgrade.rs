@@ -107,7 +107,12 @@ async fn queue_faults(pods: &Pods) -> [Option<Fault>; 5] {
     let queue = || "jobs".to_owned();
     let receipt = || Receipt { id: 1, due_ms: 1, version: 1, backoff_ms: None }.encode();
     let extend = v1::ExtendRequest { queue: queue(), receipt: receipt(), ..Default::default() };
-    let finish = v1::FinishRequest { queue: queue(), receipt: receipt(), request_id: None };
+    let finish = v1::FinishRequest {
+        keyspace: String::new(),
+        queue: queue(),
+        receipt: receipt(),
+        request_id: None,
+    };
     let fail = v1::FailRequest { queue: queue(), receipt: receipt(), ..Default::default() };
     let errors = [
         service.take(v1::TakeRequest { queue: queue(), ..Default::default() }).await.err(),
@@ -239,7 +244,7 @@ async fn without_the_change_log_watches_are_refused_and_snapshots_work() {
     expect_active(&nodes[0], NEWEST).await;
     pods.write(0).await;
     let mut feed = FeedServiceClient::connect(pods.url(0)).await.unwrap();
-    assert!(feed.snapshot(v1::SnapshotRequest {}).await.unwrap().into_inner().version > 0);
+    assert!(feed.snapshot(v1::SnapshotRequest::default()).await.unwrap().into_inner().version > 0);
     let refused = watch(&pods).await.unwrap_err();
     assert!(refused.reason == Reason::Unsupported && refused.message.contains("test.change_log"));
     assert_eq!(change_logs(&nodes[0]), 0);

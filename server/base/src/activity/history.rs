@@ -177,7 +177,8 @@ fn busiest(groups: &[v1::GroupStatus], before: &Counts, now: &Counts) -> Vec<v1:
             [before, now].map(|counts| counts.keys.get(&group.shard).copied().unwrap_or_default());
         // A count falls if its replica was removed and created again.
         let (reads, writes) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
-        v1::ReplicaLoad { shard: group.shard, start: group.start, end: group.end, reads, writes }
+        let v1::GroupStatus { shard, ring, start, end, .. } = *group;
+        v1::ReplicaLoad { shard, ring, start, end, reads, writes }
     };
     let loads = groups.iter().filter(|group| group.shard != META_SHARD.0).map(load);
     let mut loads: Vec<_> = loads.filter(|it| it.reads + it.writes > 0).collect();

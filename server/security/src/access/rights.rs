@@ -7,7 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1::{self, AccessMode, Role};
+use coracle_server_base::shard_map::MapCache;
+use coracle_storage_env::Mutant;
 
 use super::grant::{ALL_KEYSPACES, Grants, Keys, Need, id_of};
 use super::principal::ANYONE;
@@ -54,6 +57,7 @@ pub struct Rights {
     pub(super) account: Account,
     pub(super) counters: Arc<Counters>,
     pub(super) refusals: Refusals,
+    pub(super) map: Arc<MapCache>,
 }
 
 impl Rights {
@@ -174,7 +178,7 @@ impl Rights {
         })
     }
 
-    /// Audits an access to data.
+    /// Audits an access to data. A node outside the keyspace's ring leaves out the keys.
     pub fn audit_data(
         &self,
         (action, keyspace): (&'static str, &str),
@@ -184,13 +188,21 @@ impl Rights {
         let error = if let DataResult::Failed(fault) = result { Some(fault) } else { None };
         let mut event =
             self.subject(action, Some(keyspace)).event(Kind::Data, String::new(), error);
-        event.keys = keys;
+        if self.may_store_keys_of(keyspace) || Mutant::AuditsForeignKey.enabled() {
+            event.keys = keys;
+        }
         match result {
             DataResult::ConditionFailed => event.error = Some("CONDITION_FAILED"),
             DataResult::Streaming => event.is_uncertain = true,
             DataResult::Served | DataResult::Failed(_) => {}
         }
         self.refusals.audit.record(event);
+    }
+
+    fn may_store_keys_of(&self, keyspace: &str) -> bool {
+        let Some(map) = self.map.current().filter(|map| map.has_rings()) else { return true };
+        let node = NodeId(self.refusals.audit.node());
+        map.keyspace(keyspace).is_some_and(|keyspace| map.ring(keyspace.ring).includes(node))
     }
 
     /// Runs an administrative act and audits its result, also if the caller disconnects first.

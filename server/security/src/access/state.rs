@@ -16,6 +16,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{self, AccessMode};
 use coracle_server_base::clock::{PeerClocks, RealClock};
 use coracle_server_base::metrics::{Build, Metrics};
+use coracle_server_base::shard_map::MapCache;
 use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::Fs;
 use parking_lot::Mutex;
@@ -63,6 +64,8 @@ pub struct AccessParts {
     pub clocks: Arc<PeerClocks>,
     /// The audit log.
     pub audit: Arc<Audit>,
+    /// The shard map, which says whose keys the audit log may hold.
+    pub map: Arc<MapCache>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
@@ -80,6 +83,7 @@ impl AccessParts {
             exec,
             clocks: Arc::new(PeerClocks::new(Arc::new(RealClock))),
             audit: audit.expect("no file is opened"),
+            map: MapCache::new(),
             metrics: Metrics::new(&Build::default()),
         }
     }
@@ -446,6 +450,7 @@ impl Access {
             account: self.limits.account(|pattern| principal::matches(pattern, principals)),
             counters,
             refusals: self.refusals(),
+            map: self.parts.map.clone(),
             credential,
         }
     }

@@ -1,5 +1,8 @@
 //! Sends changes of the shard map to the clients that watch it: as deltas to those that take them,
 //! and at a pace that leaves the node time for requests.
+//!
+//! While there are several rings, a client that does not know rings gets the whole of `default`
+//! each time. The sum of a delta would not fit its copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +14,8 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+
+use super::default_part::{DefaultPart, Part};
 
 /// Changes that a node sends to its watchers in a second: a few percent of a core. Further watchers
 /// wait for their turn, and are redirected meanwhile.
@@ -25,7 +30,7 @@ const BURST: Duration = Duration::from_millis(100);
 ///
 /// It is no queue: a stream whose client does not read is not polled, and would hold up the others.
 #[derive(Default)]
-pub(super) struct Pacer {
+struct Pacer {
     /// The time up to which the allowance is spent.
     spent_until: Mutex<Option<Instant>>,
 }
@@ -42,26 +47,91 @@ impl Pacer {
     }
 }
 
+/// What a caller says about itself.
+#[derive(Clone, Copy)]
+pub(super) struct Audience {
+    /// The epoch of its map, if it takes deltas.
+    pub(super) have_epoch: Option<u64>,
+    pub(super) knows_rings: bool,
+}
+
+/// The form in which a caller gets a map.
+enum Form {
+    Whole(Arc<ShardMap>),
+    Delta(Box<v1::MapDelta>),
+    Part(Arc<Part>),
+}
+
+/// State shared by all calls for the shard map.
+pub(super) struct MapSender {
+    router: Arc<Router>,
+    pacer: Pacer,
+    default_part: DefaultPart,
+}
+
+impl MapSender {
+    pub(super) fn new(router: Arc<Router>) -> MapSender {
+        MapSender { router, pacer: Pacer::default(), default_part: DefaultPart::default() }
+    }
+
+    /// Answers a single call.
+    pub(super) fn answer(&self, marked: &MarkedMap, audience: Audience) -> v1::WatchMapResponse {
+        let delta = |have| Some(with_all_leaders(marked.since_epoch(have)?, marked.map()));
+        self.response(self.form(marked, audience, delta))
+    }
+
+    /// Chooses the form. `delta` gets the epoch that the caller has named.
+    fn form(
+        &self,
+        marked: &MarkedMap,
+        audience: Audience,
+        delta: impl FnOnce(u64) -> Option<v1::MapDelta>,
+    ) -> Form {
+        let mut partial_until = None;
+        if !audience.knows_rings {
+            if let Some(part) = self.default_part.of(marked) {
+                return Form::Part(part);
+            }
+            partial_until = self.router.map().last_epoch_with_rings();
+        }
+        // After the last ring's removal, such a caller still lacks that ring's nodes.
+        match audience.have_epoch.and_then(delta).filter(|it| Some(it.since_epoch) > partial_until)
+        {
+            Some(delta) => Form::Delta(Box::new(delta)),
+            None => Form::Whole(marked.map().clone()),
+        }
+    }
+
+    /// Adds cluster time, which a client needs for its first request ids, and the round trip.
+    fn response(&self, form: Form) -> v1::WatchMapResponse {
+        let (mut map, mut delta) = match form {
+            Form::Whole(map) => (Some(map.to_proto()), None),
+            Form::Delta(delta) => (None, Some(*delta)),
+            Form::Part(part) => (Some(part.map.clone()), None),
+        };
+        let changed = delta.as_mut().and_then(|delta| delta.changed.as_mut());
+        if let Some(sent) = map.as_mut().or(changed) {
+            sent.server_time_ms = self.router.now_ms();
+            sent.round_trip_ms = self.router.timing().round_trip.as_millis() as u32;
+        }
+        v1::WatchMapResponse { map, delta }
+    }
+}
+
 /// One subscriber to the shard map.
 pub(super) struct MapWatcher {
-    router: Arc<Router>,
-    pacer: Arc<Pacer>,
+    sender: Arc<MapSender>,
     changes: watch::Receiver<u64>,
     from_epoch: u64,
-    takes_deltas: bool,
+    audience: Audience,
     /// The [`MarkedMap::change`] that the subscriber has.
     sent: Option<u64>,
 }
 
 impl MapWatcher {
-    pub(super) fn new(
-        router: Arc<Router>,
-        pacer: Arc<Pacer>,
-        from_epoch: u64,
-        takes_deltas: bool,
-    ) -> MapWatcher {
-        let changes = router.map().watch();
-        MapWatcher { router, pacer, changes, from_epoch, takes_deltas, sent: None }
+    pub(super) fn new(sender: Arc<MapSender>, from_epoch: u64, audience: Audience) -> MapWatcher {
+        let changes = sender.router.map().watch();
+        MapWatcher { sender, changes, from_epoch, audience, sent: None }
     }
 
     /// Returns the first map after `from_epoch`, then each change. Changes between two calls, and
@@ -69,14 +139,19 @@ impl MapWatcher {
     pub(super) async fn next(&mut self) -> Option<v1::WatchMapResponse> {
         loop {
             self.changes.borrow_and_update();
-            if let Some(marked) = self.router.map().marked() {
+            if let Some(marked) = self.sender.router.map().marked() {
                 match self.sent.replace(marked.change()) {
                     // The first map is not paced: a client gives up on a node that delays it.
                     None if self.from_epoch == 0 || marked.map().epoch().0 > self.from_epoch => {
-                        return Some(map_or_delta(&self.router, marked.map(), None));
+                        let form = self.sender.form(&marked, self.audience, |_| None);
+                        return Some(self.sender.response(form));
                     }
                     Some(sent) if sent != marked.change() => {
-                        return self.change_in_turn(sent, marked).await;
+                        let form = self.form(sent, &marked);
+                        // A change of another ring leaves the part as it is.
+                        if !matches!(&form, Form::Part(part) if part.since <= sent) {
+                            return self.change_in_turn(sent, marked, form).await;
+                        }
                     }
                     // From now on, leader changes within the subscriber's epoch are sent too.
                     _ => {}
@@ -90,50 +165,38 @@ impl MapWatcher {
     async fn change_in_turn(
         &mut self,
         sent: u64,
-        mut marked: Arc<MarkedMap>,
+        marked: Arc<MarkedMap>,
+        mut form: Form,
     ) -> Option<v1::WatchMapResponse> {
-        let mut delta = self.delta(sent, &marked);
-        let bytes = delta.as_ref().map_or(marked.whole_bytes(), Message::encoded_len);
-        let wait = self.pacer.book(bytes, Instant::now());
+        let bytes = match &form {
+            Form::Whole(_) => marked.whole_bytes(),
+            Form::Delta(delta) => delta.encoded_len(),
+            Form::Part(part) => part.bytes,
+        };
+        let wait = self.sender.pacer.book(bytes, Instant::now());
         if !wait.is_zero() {
             // Otherwise each waiting subscriber could keep another map alive.
-            drop((marked, delta));
+            drop((marked, form));
             sleep(wait).await;
-            marked = self.router.map().marked()?;
-            delta = self.delta(sent, &marked);
+            let marked = self.sender.router.map().marked()?;
+            form = self.form(sent, &marked);
             self.sent = Some(marked.change());
         }
-        Some(map_or_delta(&self.router, marked.map(), delta))
+        Some(self.sender.response(form))
     }
 
-    fn delta(&self, sent: u64, marked: &MarkedMap) -> Option<v1::MapDelta> {
-        if self.takes_deltas { marked.since_change(sent) } else { None }
+    fn form(&self, sent: u64, marked: &MarkedMap) -> Form {
+        self.sender.form(marked, self.audience, |_| marked.since_change(sent))
     }
 }
 
 /// Names every known leader in a delta. A caller's epoch does not tell which it has heard of: it
 /// may have its map from a node that was cut off before an election.
-pub(super) fn with_all_leaders(delta: v1::MapDelta, map: &ShardMap) -> v1::MapDelta {
+fn with_all_leaders(delta: v1::MapDelta, map: &ShardMap) -> v1::MapDelta {
     let leaders = map.all_shards().filter_map(|it| {
         Some(v1::LeaderHint { shard: it.id.0, node: it.leader?.0, term: it.leader_term })
     });
     v1::MapDelta { leaders: leaders.collect(), ..delta }
-}
-
-/// Returns the delta if there is one, else the whole map. Adds cluster time, which a client needs
-/// for its first request ids, and the round trip.
-pub(super) fn map_or_delta(
-    router: &Router,
-    map: &ShardMap,
-    mut delta: Option<v1::MapDelta>,
-) -> v1::WatchMapResponse {
-    let mut whole = delta.is_none().then(|| map.to_proto());
-    let changed = delta.as_mut().and_then(|delta| delta.changed.as_mut());
-    if let Some(sent) = whole.as_mut().or(changed) {
-        sent.server_time_ms = router.now_ms();
-        sent.round_trip_ms = router.timing().round_trip.as_millis() as u32;
-    }
-    v1::WatchMapResponse { map: whole, delta }
 }
 
 #[cfg(test)]

@@ -1,0 +1,282 @@
+//! Tests two rings on in-process nodes: what callers see that do not know rings, what reaches the
+//! audit log abroad, and how one ring outlives the other.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::ShardMap;
+use coracle_proto::v1::access_service_client::AccessServiceClient;
+use coracle_proto::v1::admin_service_client::AdminServiceClient;
+use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
+use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
+use coracle_proto::v1::{self, RingAction};
+use coracle_proto::{cluster, rings};
+use coracle_server::node::Node;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::fs::read_file;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Request, Streaming};
+
+use crate::node_pods::Pods;
+use crate::node_recovery::{LONG, PHASES, ensure, eventually, text};
+use crate::service_harness::{get, put};
+
+const AUDIT_FILE: &str = "/audit.log";
+const USERS: &str = "users-us";
+/// The first pod in `iad`, which is a seed too.
+const AMERICAN: usize = 3;
+
+/// Pods 3 to 5 are in `iad`, and the others in `fra`.
+struct Cluster {
+    pods: Pods,
+    nodes: BTreeMap<usize, Node>,
+}
+
+fn layout(region: &str) -> Option<v1::LayoutOptions> {
+    Some(v1::LayoutOptions { regions: vec![region.to_owned()], ..Default::default() })
+}
+
+fn knowing_rings<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(cluster::RINGS, 1.into());
+    request
+}
+
+impl Cluster {
+    /// Starts six nodes, of which those in `fra` hold the only ring.
+    async fn start() -> Cluster {
+        let mut cluster = Cluster { pods: Pods::new(AMERICAN + 1), nodes: BTreeMap::new() };
+        cluster.pods.volumes.extend([5, 6].map(FaultyFs::new));
+        for pod in 0..AMERICAN {
+            cluster.start_pod(pod).await;
+        }
+        let have_met = || cluster.nodes[&0].status().peers.len() == 2;
+        eventually(async || ensure(have_met(), "the nodes do not meet".to_owned())).await;
+        let init =
+            v1::InitRequest { shards: 2, nodes: 3, layout: layout("fra"), ..Default::default() };
+        AdminServiceClient::new(cluster.channel(0).await).init(init).await.unwrap();
+        for pod in AMERICAN..6 {
+            cluster.start_pod(pod).await;
+        }
+        cluster.await_maps(|map| map.nodes().count() == 6).await;
+        cluster
+    }
+
+    async fn start_pod(&mut self, pod: usize) {
+        let region = if (AMERICAN..6).contains(&pod) { "iad" } else { "fra" };
+        let zone = format!("zone-{pod}");
+        let settings =
+            [("node.region", region), ("node.zone", &zone), ("observability.audit", AUDIT_FILE)];
+        self.nodes.insert(pod, self.pods.start_with(pod, &settings).await.unwrap());
+    }
+
+    async fn stop(&mut self, pods: impl IntoIterator<Item = usize>) {
+        for pod in pods {
+            self.pods.stop(pod, &self.nodes.remove(&pod).unwrap()).await;
+        }
+    }
+
+    async fn channel(&self, pod: usize) -> Channel {
+        Channel::from_shared(self.pods.url(pod)).unwrap().connect().await.unwrap()
+    }
+
+    fn id(&self, pod: usize) -> u64 {
+        self.nodes[&pod].status().node.unwrap().id
+    }
+
+    async fn await_maps(&self, holds: impl Fn(&ShardMap) -> bool) {
+        for (pod, node) in &self.nodes {
+            let holds = || node.map().is_some_and(|map| holds(&map));
+            eventually(async || ensure(holds(), format!("pod {pod} has {:?}", node.map()))).await;
+        }
+    }
+
+    /// Creates or removes the ring `us`.
+    async fn change_ring(&self, action: RingAction) {
+        let creates = action == RingAction::Create;
+        let request = v1::SetRingRequest {
+            ring: "us".to_owned(),
+            action: action.into(),
+            layout: layout("iad").filter(|_| creates),
+            shards: if creates { 2 } else { 0 },
+            ..Default::default()
+        };
+        let mut admin = AdminServiceClient::new(self.channel(0).await);
+        eventually(async || admin.set_ring(request.clone()).await.map_err(text)).await;
+        self.await_maps(|map| map.has_rings() == creates && map.all_shards().all(|it| !it.forming))
+            .await;
+    }
+
+    async fn with_american_users() -> Cluster {
+        let cluster = Cluster::start().await;
+        cluster.change_ring(RingAction::Create).await;
+        let (name, ring) = (USERS.to_owned(), "us".to_owned());
+        let request = v1::CreateKeyspaceRequest { name, ring, ..Default::default() };
+        let mut client = ClusterServiceClient::new(cluster.channel(0).await);
+        eventually(async || client.create_keyspace(request.clone()).await.map_err(text)).await;
+        cluster.await_maps(|map| map.keyspace(USERS).is_some()).await;
+        cluster
+    }
+
+    async fn write(&self, pod: usize, keyspace: &str, key: &str) {
+        let request = v1::PutRequest { keyspace: keyspace.to_owned(), ..put(key, "v") };
+        let mut kv = KvServiceClient::new(self.channel(pod).await);
+        eventually(async || kv.put(request.clone()).await.map_err(text)).await;
+    }
+
+    /// Lets a ring's `shards` begin empty on a pod, once no node hears the lost ones.
+    async fn recover(&self, ring: &str, lost: &[u64], (shards, pod): (&[u64], usize)) {
+        let mut clients = Vec::new();
+        for pod in self.nodes.keys() {
+            clients.push(RecoveryServiceClient::new(self.channel(*pod).await));
+        }
+        let mut surveys = Vec::new();
+        for client in &mut clients {
+            let survey = eventually(async || {
+                let request = knowing_rings(v1::SurveyNodeRequest { lost: lost.to_vec() });
+                let survey = client.survey_node(request).await.map_err(text)?.into_inner();
+                let is_silent = survey.hears.iter().all(|node| !lost.contains(node));
+                ensure(is_silent, "a lost node is heard".to_owned()).map(|()| survey)
+            });
+            surveys.push(survey.await);
+        }
+        let map = surveys.iter().filter_map(|it| it.map.clone()).max_by_key(|it| it.epoch).unwrap();
+        let node = self.id(pod);
+        let empty = |shard: &u64| v1::Survivor { shard: *shard, node, ..Default::default() };
+        let plan = v1::RecoveryPlan {
+            id: map.epoch,
+            ring: rings::find(&map, ring).unwrap(),
+            lost: lost.to_vec(),
+            map: Some(map),
+            time_ms: surveys.iter().map(|it| it.time_ms).max().unwrap(),
+            survivors: shards.iter().map(empty).collect(),
+            ..Default::default()
+        };
+        for phase in PHASES {
+            let request =
+                v1::AdvanceRecoveryRequest { plan: Some(plan.clone()), phase: phase.into() };
+            eventually(async || {
+                let mut waits: Vec<String> = Vec::new();
+                for client in &mut clients {
+                    let answer = client.advance_recovery(knowing_rings(request.clone())).await;
+                    let answer = answer.unwrap().into_inner();
+                    waits.extend((!answer.done).then_some(answer.waits_for));
+                }
+                ensure(waits.is_empty(), format!("{phase:?} waits for {waits:?}"))
+            })
+            .await;
+        }
+    }
+}
+
+/// Reads a watch until a whole map has this many nodes. Returns whether a delta came first.
+async fn await_nodes(maps: &mut Streaming<v1::WatchMapResponse>, nodes: usize) -> bool {
+    let mut has_delta = false;
+    loop {
+        let response = timeout(LONG, maps.message()).await.unwrap().unwrap().unwrap();
+        let changed = response.delta.as_ref().and_then(|delta| delta.changed.as_ref());
+        let sent = response.map.as_ref().or(changed).unwrap();
+        assert!(!rings::has_several(sent) && sent.shards.iter().all(|it| it.ring == 0), "{sent:?}");
+        has_delta |= changed.is_some();
+        if response
+            .map
+            .is_some_and(|it| ShardMap::for_client(&it).unwrap().nodes().count() == nodes)
+        {
+            return has_delta;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_watch_of_a_released_client_gets_only_default_while_there_are_rings() {
+    let mut cluster = Cluster::start().await;
+    let mut client = ClusterServiceClient::new(cluster.channel(0).await);
+    let mut watch = Request::new(v1::WatchMapRequest::default());
+    watch.metadata_mut().insert(cluster::HAVE_EPOCH, 0.into());
+    let mut maps = client.watch_map(watch).await.unwrap().into_inner();
+    await_nodes(&mut maps, 6).await;
+
+    cluster.change_ring(RingAction::Create).await;
+    await_nodes(&mut maps, 3).await;
+    let all = client.get_map(knowing_rings(v1::GetMapRequest::default())).await.unwrap();
+    let all = all.into_inner().map.unwrap();
+    assert!(rings::has_several(&all) && all.nodes.len() == 6, "{all:?}");
+    let mut released = async || {
+        let mut request = Request::new(v1::GetMapRequest::default());
+        request.metadata_mut().insert(cluster::HAVE_EPOCH, all.epoch.into());
+        client.get_map(request).await.unwrap().into_inner().map.map(|map| map.nodes.len())
+    };
+    assert_eq!(released().await, Some(3));
+    let mut recovery = RecoveryServiceClient::new(cluster.channel(0).await);
+    let refused = recovery.survey_node(v1::SurveyNodeRequest::default()).await.unwrap_err();
+    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
+
+    cluster.change_ring(RingAction::Remove).await;
+    assert!(!await_nodes(&mut maps, 6).await, "a delta would lack the ring's nodes");
+    assert_eq!(released().await, Some(6));
+    cluster.stop(0..6).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_abroad_audits_a_call_without_its_key() {
+    let mut cluster = Cluster::with_american_users().await;
+    let mut client = ClusterServiceClient::new(cluster.channel(0).await);
+    let listed = client.list_keyspaces(v1::ListKeyspacesRequest::default()).await.unwrap();
+    assert!(listed.into_inner().keyspaces.iter().all(|it| it.name != USERS));
+    let keyspace = Some(v1::KeyspaceRef { name: USERS.to_owned(), id: 0 });
+    let rule = v1::AuditRule { keyspace, reads: false, writes: true };
+    let request = v1::ChangePolicyRequest { change: Some(Change::SetAudit(rule)) };
+    let mut access = AccessServiceClient::new(cluster.channel(0).await);
+    eventually(async || {
+        let changed = access.change_policy(request.clone()).await.map_err(text)?.into_inner();
+        ensure(changed.unreached_nodes.is_empty(), format!("{changed:?}"))
+    })
+    .await;
+    for pod in [0, AMERICAN] {
+        cluster.write(pod, USERS, "alice").await;
+    }
+    cluster.stop(0..6).await;
+    for (pod, has_key) in [(0, false), (AMERICAN, true)] {
+        let log = read_file(&cluster.pods.volumes[pod], Path::new(AUDIT_FILE)).unwrap();
+        let log = str::from_utf8(&log).unwrap();
+        assert!(log.contains(r#""event.action":"put""#), "{log}");
+        assert_eq!(log.contains("alice"), has_key, "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ring_outlives_the_meta_groups_region_and_both_are_recovered() {
+    let mut cluster = Cluster::with_american_users().await;
+    cluster.write(AMERICAN, USERS, "before").await;
+    let lost = [0, 1, 2].map(|pod| cluster.id(pod));
+    cluster.stop(0..6).await;
+    for pod in AMERICAN..6 {
+        cluster.start_pod(pod).await;
+    }
+    cluster.write(AMERICAN, USERS, "meanwhile").await;
+    let problems = || cluster.nodes[&AMERICAN].status().problems;
+    eventually(async || ensure(problems().is_empty(), format!("{:?}", problems()))).await;
+
+    cluster.recover("us", &lost, (&[0], AMERICAN)).await;
+    cluster.start_pod(6).await;
+    cluster.await_maps(|map| map.nodes().count() == 7).await;
+    let map = cluster.nodes[&6].map().unwrap();
+    let down: Vec<u64> = map.default_ring().shards().iter().map(|it| it.id.0).collect();
+    cluster.recover("default", &lost, (&down, 6)).await;
+    cluster.write(6, "", "afterwards").await;
+
+    let map = cluster.nodes[&6].map().unwrap().to_proto();
+    assert_eq!(rings::losses(&map, rings::find(&map, "us").unwrap()), (0, 0));
+    assert_ne!(rings::losses(&map, rings::DEFAULT), (0, 0));
+    let mut kv = KvServiceClient::new(cluster.channel(AMERICAN).await);
+    for key in ["before", "meanwhile"] {
+        let request = v1::GetRequest { keyspace: USERS.to_owned(), ..get(key) };
+        let read = eventually(async || kv.get(request.clone()).await.map_err(text)).await;
+        assert!(read.into_inner().entry.is_some(), "{key}");
+    }
+    cluster.stop(AMERICAN..7).await;
+}
