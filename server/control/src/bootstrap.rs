@@ -13,7 +13,7 @@ use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, FIRST_FENCE, META_SHARD, NodeId, ShardId, ShardMap,
 };
-use coracle_proto::{formats, layout, peer, v1};
+use coracle_proto::{formats, layout, peer, rings, v1};
 use coracle_server_base::identity::ClusterId;
 use coracle_server_planner::decide::operations::REPLICAS_AT_REST_MAX;
 use coracle_server_planner::decide::planning::voting_regions;
@@ -140,7 +140,8 @@ fn check_and_store(store: &dyn IdentityStore, plan: &v1::ShardMap) -> Result<(),
         layout::check_region(plan, &node.region).map_err(InitError::Failed)?;
     }
     if !plan.rings.is_empty() {
-        layout::check_nodes(layout::of(plan), &plan.nodes).map_err(InitError::Failed)?;
+        layout::check_nodes(layout::of(plan, rings::DEFAULT), &plan.nodes)
+            .map_err(InitError::Failed)?;
     }
     ShardMap::check_new(plan).map_err(|error| InitError::Failed(error.to_string()))?;
     store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)
@@ -429,7 +430,11 @@ fn first_map(
     let known_by_all = nodes.iter().map(|node| node.newest_version).min();
     // Releases up to 0.3 report no cores.
     let has_default_shards = options.shards == 0 && nodes.iter().all(|node| node.cores > 0);
-    let ring = v1::Ring { name: layout::DEFAULT_RING.to_owned(), regions: options.layout.clone() };
+    let ring = v1::Ring {
+        name: layout::DEFAULT_RING.to_owned(),
+        regions: options.layout.clone(),
+        ..Default::default()
+    };
     let map = v1::ShardMap {
         nodes: nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect(),
         rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
@@ -449,6 +454,7 @@ fn first_map(
     let arcs = std::iter::once(None).chain(equal_arcs(shards).into_iter().map(Some));
     let shards = placed.into_iter().zip(arcs).zip(0..).map(|((on, arc), id)| v1::Shard {
         id: ShardId(id).0,
+        ring: rings::DEFAULT,
         start: arc.map_or(0, |arc| arc.start().0),
         end: arc.map_or(0, |arc| arc.end()),
         epoch: 1,
@@ -533,6 +539,7 @@ fn default_keyspace(closed: bool) -> v1::Keyspace {
         fence: if closed { FIRST_FENCE } else { 0 },
         retries_from_ms: 0,
         readable_from: 0,
+        ring: rings::DEFAULT,
     }
 }
 
@@ -558,7 +565,7 @@ fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
         ));
     }
     let resumed = "this init resumed the plan of an earlier one";
-    if !options.layout.is_empty() && layout::of(plan) != options.layout.as_slice() {
+    if !options.layout.is_empty() && layout::of(plan, rings::DEFAULT) != options.layout.as_slice() {
         warnings.push(format!("{resumed}, which has another layout: see coracle ring set"));
     }
     if options.closed && plan.keyspaces.iter().any(|keyspace| keyspace.fence == 0) {

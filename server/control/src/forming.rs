@@ -5,7 +5,7 @@
 //! then on their ids are never created again: a lost replica must not come back empty under the
 //! same id.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::{peer, v1};
@@ -25,13 +25,25 @@ pub(crate) struct Forming<'a> {
     nodes: &'a Nodes,
     /// The replicas created so far.
     pub(crate) created: BTreeSet<u64>,
-    /// When the last one was, or else the start.
-    pub(crate) progressed_at: Instant,
+    /// When each ring that has forming shards got its last one, or else when it was first seen.
+    progressed_at: BTreeMap<u64, Instant>,
 }
 
 impl<'a> Forming<'a> {
     pub(crate) fn new(nodes: &'a Nodes) -> Self {
-        Forming { nodes, created: BTreeSet::new(), progressed_at: Instant::now() }
+        Forming { nodes, created: BTreeSet::new(), progressed_at: BTreeMap::new() }
+    }
+
+    /// Begins a round, and returns the rings that have waited `stall_max` for a new replica. The wait
+    /// of a ring begins when it is first seen, which may be long after the controller's start.
+    pub(crate) fn late_rings(&mut self, map: &v1::ShardMap, stall_max: Duration) -> BTreeSet<u64> {
+        let mut rings: BTreeSet<u64> =
+            map.shards.iter().filter(|it| it.forming).map(|it| it.ring).collect();
+        self.progressed_at.retain(|ring, _| rings.contains(ring));
+        rings.retain(|ring| {
+            self.progressed_at.entry(*ring).or_insert_with(Instant::now).elapsed() >= stall_max
+        });
+        rings
     }
 
     /// Creates a shard's initial replicas and initializes its group. The error lists missing
@@ -53,7 +65,7 @@ impl<'a> Forming<'a> {
                     continue;
                 }
                 self.created.insert(replica.id);
-                self.progressed_at = Instant::now();
+                self.progressed_at.insert(shard.ring, Instant::now());
             }
             created.push(replica);
         }
@@ -77,7 +89,7 @@ impl<'a> Forming<'a> {
         stalled: &mut BTreeSet<u64>,
     ) -> Result<(), String> {
         if stalled.contains(&node) {
-            return Err("skipped after a timeout on another shard".to_owned());
+            return Err("skipped, because it does not answer".to_owned());
         }
         let started = Instant::now();
         let created = self.nodes.send_create(node, create).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{NodeId, RingId};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::BoxFuture;
@@ -68,6 +68,10 @@ pub trait PeerCommands: Send + Sync + 'static {
     /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
     fn since_contact(&self, node: NodeId) -> Option<Duration>;
 
+    /// Returns the lowest recent round trip to a node, if one was measured.
+    fn round_trip(&self, _node: NodeId) -> Option<Duration> {
+        None
+    }
     /// Returns whether the last contact is recent enough for a node to count as reachable.
     fn has_contact_with(&self, node: NodeId) -> bool {
         self.since_contact(node).is_some_and(|age| age < UNREACHABLE_AFTER)
@@ -118,10 +122,12 @@ pub trait IdentityStore: Send + Sync + 'static {
 
 /// The part of this node's data plane that the control plane needs.
 pub trait DataPlane: Send + Sync + 'static {
-    /// Fixes one version on all shards. It is at least `from`, lies above every acknowledged write,
-    /// and stays readable in `keyspaces` for a minute, unless that takes too many pins.
+    /// Fixes one version on all shards of a ring. It is at least `from`, lies above every write that
+    /// the ring has acknowledged, and stays readable in `keyspaces` for a minute, unless that takes
+    /// too many pins.
     fn fix_version(
         &self,
+        ring: RingId,
         keyspaces: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>>;
@@ -141,7 +147,7 @@ pub trait DataPlane: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), Fault>>;
 }
 
-/// A version that is fixed on all shards.
+/// A version that is fixed on all shards of one ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixedRing {
     /// The version.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_proto::shard_map::{Keyspace, META_SHARD, ShardMap};
+use coracle_proto::shard_map::{Keyspace, META_SHARD, RingId, ShardMap};
 use coracle_proto::{formats, v1};
 use coracle_raft::command::Settings;
 use coracle_raft::group::Group;
@@ -29,9 +29,11 @@ pub(crate) async fn adopt_settings(host: &Host, map: &MapCache) {
     futures_util::future::join_all(adopting).await;
 }
 
-/// Returns the settings that are newer in the map than in the group.
+/// Returns the settings of a group's ring that are newer in the map than in the group.
 pub(crate) fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
+    let ring = RingId(group.descriptor().map_or(0, |descriptor| descriptor.ring));
     let newer = map
+        .ring(ring)
         .keyspaces()
         .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
     let settings = newer.map(|keyspace| Settings {

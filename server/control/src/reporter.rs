@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Shard};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Node, Shard, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::group::{Agreement, Group};
 use coracle_raft::host::{Host, ReplicaCondition};
@@ -11,7 +11,7 @@ use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
 use coracle_server_base::load::Loads;
 use coracle_server_base::shard_map::MapCache;
-use coracle_server_planner::observed::contact_age;
+use coracle_server_planner::observed::{REGION_ROUND_TRIP_MAX, contact_age};
 use coracle_server_planner::replica_status::{ABSENT, DAMAGED, STOPPED};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::fs::Space;
@@ -90,8 +90,25 @@ impl Reporter {
             cpu_permille: self.slot.get().and_then(|it| (it.cpu_permille)()),
             cores: self.commands.local_node().cores,
             work: self.work(),
+            far_from_region: map.as_deref().is_some_and(|map| self.is_far_from_region(map)),
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
+    }
+
+    /// Returns whether most of the measured nodes of this one's region, itself included, are distant.
+    fn is_far_from_region(&self, map: &ShardMap) -> bool {
+        let Some((_, local)) = self.identity_store.identity() else { return false };
+        if map.default_ring().layout().is_empty() {
+            return false;
+        }
+        let region = map.region_of(local);
+        let is_peer = |it: &&Node| {
+            it.region == region && it.id != local && self.commands.has_contact_with(it.id)
+        };
+        let trips =
+            map.nodes().filter(is_peer).filter_map(|node| self.commands.round_trip(node.id));
+        let (far, near): (Vec<_>, Vec<_>) = trips.partition(|trip| *trip > REGION_ROUND_TRIP_MAX);
+        far.len() > near.len() + 1
     }
 
     fn work(&self) -> Option<peer::NodeWork> {
@@ -118,6 +135,7 @@ impl Reporter {
             descriptor.as_ref().and_then(|descriptor| descriptor.arc).unwrap_or_default();
         v1::GroupStatus {
             shard: group.shard().0,
+            ring: descriptor.as_ref().map_or(0, |descriptor| descriptor.ring),
             replica: group.replica().0,
             role: match status.state {
                 RaftRole::Leader => "leader",
@@ -166,6 +184,7 @@ impl Reporter {
             };
             Some(v1::GroupStatus {
                 shard: shard.id.0,
+                ring: shard.ring.0,
                 replica: replica.id.0,
                 role: role.to_owned(),
                 ..Default::default()
@@ -181,6 +200,7 @@ impl Reporter {
             let (descriptor, arc) = (group.descriptor(), shard.arc.as_ref());
             let start = arc.map(|arc| arc.start().0).filter(|_| group.shard() != shard.id);
             descriptor
+                .filter(|descriptor| descriptor.ring == shard.ring.0)
                 .zip(start)
                 .is_some_and(|(descriptor, start)| descriptor.owns(DEFAULT_KEYSPACE.0, start))
         };

@@ -14,3 +14,5 @@ pub mod testing;
 
 #[cfg(test)]
 mod growth_tests;
+#[cfg(test)]
+mod ring_tests;

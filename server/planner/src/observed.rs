@@ -4,14 +4,16 @@
 //! Node reports update it; the balancer reads it.
 
 mod arc_bytes;
+mod regions;
 mod reported_shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use arc_bytes::Sampled;
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::{peer, rings, v1};
 use prost::Message;
+pub use regions::REGION_ROUND_TRIP_MAX;
 pub use reported_shards::ReportedShards;
 use tokio::time::Instant;
 use v1::NodeState;
@@ -76,8 +78,14 @@ pub struct ObservedState {
     pub scale: ScaleState,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
-    /// The time since which some expected node has always been unreachable.
-    pub outages_since: Option<Instant>,
+    /// The time since which some expected node has always been unreachable, by ring.
+    pub outages_since: BTreeMap<u64, Instant>,
+    /// Rings of which no shard has a reachable majority. Empty with one ring.
+    pub stopped_rings: BTreeSet<u64>,
+    /// The last time at which one of each node's rings regained a majority.
+    pub resumed_at: BTreeMap<u64, Instant>,
+    /// Nodes that measure more than [`REGION_ROUND_TRIP_MAX`] to most of their region.
+    pub far: BTreeSet<u64>,
     /// The last time at which each node was unreachable, or silent for long enough to be deposed.
     pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
@@ -132,8 +140,8 @@ pub struct ObservedState {
     pub avoided_targets: BTreeSet<(u64, u64)>,
     /// The node ids, and when they last changed.
     pub nodes: Option<(Vec<u64>, Instant)>,
-    /// The last time at which the nodes lacked shards even without their spares.
-    pub outgrown_at: Option<Instant>,
+    /// The last time at which the nodes lacked shards even without their spares, by ring.
+    pub outgrown_at: BTreeMap<u64, Instant>,
     /// Time of each node's last report.
     pub reported_at: BTreeMap<u64, Instant>,
     /// Nodes that respond but have not opened their replicas yet, and since when.
@@ -195,6 +203,10 @@ impl ObservedState {
         match report.cores {
             0 => self.cores.remove(&node),
             cores => self.cores.insert(node, cores),
+        };
+        match report.far_from_region {
+            true => self.far.insert(node),
+            false => self.far.remove(&node),
         };
         match &report.work {
             None => self.work.remove(&node),
@@ -263,16 +275,23 @@ impl ObservedState {
         let operations = &records.operations;
         self.note_splits(operations, now_ms);
         self.note_inherited(operations);
-        let is_missing = self.missing_nodes(records, now).next().is_some();
-        self.outages_since = is_missing.then(|| self.outages_since.unwrap_or(now));
-        if self.knows_all_nodes(records, now) && shard_count::is_outgrown(records, self, now) {
-            self.outgrown_at = Some(now);
+        for ring in rings::ids(&records.map) {
+            if self.missing_nodes(records, ring, now).next().is_some() {
+                self.outages_since.entry(ring).or_insert(now);
+            } else {
+                self.outages_since.remove(&ring);
+            }
+            if self.knows_all_nodes(records, ring, now)
+                && shard_count::is_outgrown(records, ring, self, now)
+            {
+                self.outgrown_at.insert(ring, now);
+            }
         }
         self.scale.is_managed = !operations.scales.is_empty();
         self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.balancing_off,
-            split_bytes: size::split_bytes(records),
+            split_bytes: size::split_bytes(records, rings::DEFAULT),
             split_load: operations.split_load(),
         };
     }
@@ -294,6 +313,11 @@ impl ObservedState {
         self.reported_at.retain(|node, _| is_node(node));
         self.last_contact.retain(|node, _| is_node(node));
         self.missed_at.retain(|node, _| is_node(node));
+        self.resumed_at.retain(|node, _| is_node(node));
+        self.far.retain(is_node);
+        let is_ring = |ring: &u64| rings::ids(map).any(|id| id == *ring);
+        self.outages_since.retain(|ring, _| is_ring(ring));
+        self.outgrown_at.retain(|ring, _| is_ring(ring));
         self.reported_lost.retain(|node, _| is_node(node));
         self.reported_shards.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
@@ -386,26 +410,12 @@ impl ObservedState {
             && self.is_available(new.id)
     }
 
-    /// Finds the unreachable nodes in regions that the layout has dropped. They count as lost at
-    /// once: their replicas must move anyway, and a repair waits for no other operation.
-    pub fn note_dropped(&mut self, map: &v1::ShardMap) {
-        let regions = layout::of(map);
-        if regions.is_empty() || self.unreachable.is_empty() {
-            return self.dropped.clear();
-        }
-        let has_no_place = |replica: &&v1::Replica| {
-            let share = regions.get(layout::rank(regions, layout::region_of(map, replica.node)));
-            share.is_none_or(|it| it.voters == 0 && replica.role() == v1::ReplicaRole::Voter)
-        };
-        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-        let out = replicas.filter(|replica| self.unreachable.contains_key(&replica.node));
-        self.dropped = out.filter(has_no_place).map(|replica| replica.node).collect();
-    }
-
     /// Returns whether a node has been unreachable for as long as the cluster waits for one.
     pub(crate) fn is_overdue(&self, node: u64, operations: &Operations, now: Instant) -> bool {
         let down_after = Duration::from_millis(operations.down_after_ms());
-        self.unreachable.get(&node).is_some_and(|since| now.duration_since(*since) >= down_after)
+        let has_waited = |since: &Instant| now.duration_since(*since) >= down_after;
+        self.unreachable.get(&node).is_some_and(has_waited)
+            && self.resumed_at.get(&node).is_none_or(has_waited)
     }
 
     /// Returns whether a node counts as permanently lost.
@@ -512,17 +522,18 @@ impl ObservedState {
         noticed.iter().map(since).collect()
     }
 
-    /// Returns the nodes that balancing waits for: all but removed nodes and lost nodes without
-    /// voters.
+    /// Returns the nodes that a ring's balancing waits for: its own, but for removed nodes and lost
+    /// nodes without voters.
     fn expected_nodes<'a>(
         &'a self,
         records: &'a RecordSet,
+        ring: u64,
         now: Instant,
     ) -> impl Iterator<Item = &'a v1::Node> {
-        let map = &records.map;
-        map.nodes.iter().filter(move |node| {
+        records.nodes_of(ring).filter(move |node| {
             !matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
-                && (!self.is_node_lost(node, &records.operations, now) || hosts_voter(map, node.id))
+                && (!self.is_node_lost(node, &records.operations, now)
+                    || hosts_voter(records, ring, node.id))
         })
     }
 
@@ -530,19 +541,30 @@ impl ObservedState {
     pub(crate) fn missing_nodes<'a>(
         &'a self,
         records: &'a RecordSet,
+        ring: u64,
         now: Instant,
     ) -> impl Iterator<Item = u64> + 'a {
-        let expected = self.expected_nodes(records, now).map(|node| node.id);
+        let expected = self.expected_nodes(records, ring, now).map(|node| node.id);
         expected.filter(move |node| self.unreachable.contains_key(node))
     }
 
-    /// Returns whether the cluster is stable enough to merge or shrink: the node set is unchanged for a
-    /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
+    /// Returns the damaged replicas, without those of other rings.
+    pub(crate) fn damaged_in(&self, records: &RecordSet, ring: u64) -> BTreeSet<u64> {
+        let mut damaged: BTreeSet<u64> = self.damaged.keys().copied().collect();
+        if !damaged.is_empty() {
+            let others = records.map.shards.iter().filter(|shard| shard.ring != ring);
+            others.flat_map(|shard| &shard.replicas).for_each(|it| _ = damaged.remove(&it.id));
+        }
+        damaged
+    }
+
+    /// Returns whether a ring is stable enough to merge or shrink: the node set is unchanged for a
+    /// while, all its nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
-    pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
-        self.missing_nodes(records, now).next().is_none()
-            && self.damaged.is_empty()
-            && self.may_balance(records, now)
+    pub(crate) fn is_stable(&self, records: &RecordSet, ring: u64, now: Instant) -> bool {
+        self.missing_nodes(records, ring, now).next().is_none()
+            && self.damaged_in(records, ring).is_empty()
+            && self.may_balance(records, ring, now)
     }
 
     /// Returns whether the node set is unchanged for a while.
@@ -550,27 +572,29 @@ impl ObservedState {
         self.nodes.as_ref().is_some_and(|(_, since)| now.duration_since(*since) >= STABLE_AFTER)
     }
 
-    /// Returns whether the node set is unchanged for a while, and each node has reported.
-    pub(crate) fn knows_all_nodes(&self, records: &RecordSet, now: Instant) -> bool {
-        let mut nodes = self.expected_nodes(records, now);
+    /// Returns whether the node set is unchanged for a while, and each node of a ring has reported.
+    pub(crate) fn knows_all_nodes(&self, records: &RecordSet, ring: u64, now: Instant) -> bool {
+        let mut nodes = self.expected_nodes(records, ring, now);
         self.has_steady_nodes(now) && nodes.all(|node| self.reported_at.contains_key(&node.id))
     }
 
     /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable. So may one
     /// of fewer, if waiting for all has long been in vain. Replicas may be stuck, once a repair has
     /// had its turn.
-    pub(crate) fn may_balance(&self, records: &RecordSet, now: Instant) -> bool {
-        let is_overdue = |since| now.duration_since(since) >= OUTAGES_AWAITED_FOR;
-        let missing_max = self.expected_nodes(records, now).count() / MISSING_ONE_IN;
-        let missing_max = missing_max.max(self.outages_since.is_some_and(is_overdue).into());
+    pub(crate) fn may_balance(&self, records: &RecordSet, ring: u64, now: Instant) -> bool {
+        let is_overdue = |since: &Instant| now.duration_since(*since) >= OUTAGES_AWAITED_FOR;
+        let missing_max = self.expected_nodes(records, ring, now).count() / MISSING_ONE_IN;
+        let missing_max =
+            missing_max.max(self.outages_since.get(&ring).is_some_and(is_overdue).into());
         let is_known =
             |id: u64| self.reported_at.contains_key(&id) || self.unreachable.contains_key(&id);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
+        let had_turn = |id: u64| self.is_stuck(id) && self.is_replica_lost(id, now);
         self.has_steady_nodes(now)
-            && self.missing_nodes(records, now).count() <= missing_max
-            && self.damaged.keys().all(|id| self.is_stuck(*id) && self.is_replica_lost(*id, now))
-            && records.map.shards.iter().all(sized)
-            && self.expected_nodes(records, now).all(|node| is_known(node.id))
+            && self.missing_nodes(records, ring, now).count() <= missing_max
+            && self.damaged_in(records, ring).into_iter().all(had_turn)
+            && records.groups_of(ring).all(sized)
+            && self.expected_nodes(records, ring, now).all(|node| is_known(node.id))
     }
 }
 
@@ -587,10 +611,10 @@ fn old_copy(report: &peer::NodeReport, status: &v1::GroupStatus) -> Option<OldCo
     (makes_room || status.role != "learner").then_some(OldCopy { freed_bytes, needed_bytes })
 }
 
-/// Returns whether the map has a voter on a node. Read replicas do not count: they stay forever if
+/// Returns whether a ring has a voter on a node. Read replicas do not count: they stay forever if
 /// no other node can take them.
-fn hosts_voter(map: &v1::ShardMap, node: u64) -> bool {
-    let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+fn hosts_voter(records: &RecordSet, ring: u64, node: u64) -> bool {
+    let mut replicas = records.groups_of(ring).flat_map(|shard| &shard.replicas);
     replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! This file only encodes and queries the record. The controller advances the operations.
 
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use prost::Message;
 use v1::OperationState;
 
@@ -61,11 +61,13 @@ pub struct Operations {
     pub split_load: u64,
     /// `None` means the default.
     pub split_pause_ms: Option<u64>,
-    /// Initial shard count plus operators' splits, but at most what their last merge left; 0 if
-    /// unknown. Automatic merges never go below it.
+    /// Initial shard count of the ring `default` plus operators' splits, but at most what their last
+    /// merge left; 0 if unknown. Automatic merges never go below it.
     pub shards_requested: u64,
     /// Whether init chose the number of shards, which then follows the nodes and their work.
     pub has_default_shards: bool,
+    /// Both of these for the other rings.
+    pub ring_shards: Vec<peer::RingShards>,
     /// Recent operator request ids and their operations, newest last.
     pub requests: Vec<peer::AskedOperation>,
     /// The regions whose size the cluster manages.
@@ -93,6 +95,7 @@ impl Operations {
             asked: self.requests.clone(),
             scales: self.scales.clone(),
             sheds_voters: self.sheds_voters,
+            ring_shards: self.ring_shards.clone(),
         }
     }
 
@@ -119,7 +122,29 @@ impl Operations {
             requests: record.asked,
             scales: record.scales,
             sheds_voters: record.sheds_voters,
+            ring_shards: record.ring_shards,
         })
+    }
+
+    /// Returns the number of shards that was asked for in a ring. If a recovery has lost it, the
+    /// shards follow the nodes and never merge.
+    pub fn shards_asked(&self, ring: u64) -> peer::RingShards {
+        let (requested, is_default) = (self.shards_requested, self.has_default_shards);
+        match self.ring_shards.iter().find(|it| it.ring == ring) {
+            _ if ring == rings::DEFAULT => peer::RingShards { ring, requested, is_default },
+            Some(asked) => *asked,
+            None => peer::RingShards { ring, requested: 0, is_default: true },
+        }
+    }
+
+    /// Records the number of shards that is asked for in a ring.
+    pub(crate) fn ask_shards(&mut self, asked: peer::RingShards) {
+        if asked.ring == rings::DEFAULT {
+            (self.shards_requested, self.has_default_shards) = (asked.requested, asked.is_default);
+        } else {
+            self.ring_shards.retain(|it| it.ring != asked.ring);
+            self.ring_shards.push(asked);
+        }
     }
 
     /// Returns the operation of an already handled request. Id 0 never matches.
@@ -152,10 +177,10 @@ impl Operations {
         if self.disk_fill_max == 0 { DISK_FILL_MAX } else { self.disk_fill_max }
     }
 
-    /// Returns the size threshold of automatic splits in a small cluster; `size` has that of any.
-    pub fn split_bytes(&self) -> u64 {
+    /// Returns the size threshold of automatic splits in a small ring; `size` has that of any.
+    pub fn split_bytes(&self, ring: u64) -> u64 {
         match self.split_bytes {
-            0 if self.has_default_shards => DEFAULT_SHARDS_SPLIT_BYTES,
+            0 if self.shards_asked(ring).is_default => DEFAULT_SHARDS_SPLIT_BYTES,
             0 => SPLIT_BYTES,
             bytes => bytes,
         }
@@ -323,7 +348,7 @@ mod tests {
         let chosen = Operations { shards_requested: 3, ..Operations::default() };
         let default = Operations { has_default_shards: true, ..chosen.clone() };
         assert_eq!(chosen.to_proto().shards_asked, 3);
-        assert_eq!([chosen.split_bytes(), default.split_bytes()], [64 << 30, 16 << 30]);
+        assert_eq!([chosen.split_bytes(0), default.split_bytes(0)], [64 << 30, 16 << 30]);
         for (change, shards_requested) in [(1, 4), (-1, 2), (-3, 1), (-9, 1)] {
             let mut record = default.to_proto();
             record.shards_asked = record.shards_asked.saturating_add_signed(change);

@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_proto::limits::RINGS_MAX;
 use coracle_proto::shard_map::Epoch;
 use tokio::time::Instant;
 
 use crate::placement::model::{ClusterView, Goal, NodeView, PlacementPlan, PlanSettings};
 
-/// Plans kept. One run of the balancer makes two for repairs and one for balance.
+/// Plans kept for a ring. One run of the balancer makes two for repairs and one for balance.
 const PLANS_MAX: usize = 3;
 /// Time for which a balanced cluster is not planned again merely because sizes, loads or leaders
 /// have changed, as they do with every report. Reported loads cover this long.
@@ -18,6 +19,7 @@ const BALANCED_FOR: Duration = Duration::from_secs(30);
 /// What a plan depends on.
 #[derive(Debug, PartialEq)]
 pub(crate) struct PlanInputs {
+    pub(crate) ring: u64,
     pub(crate) view: ClusterView,
     pub(crate) settings: PlanSettings,
     pub(crate) threshold: u64,
@@ -39,12 +41,14 @@ impl PlanCache {
     /// the shards, which takes milliseconds to build.
     pub(crate) fn still_balanced(
         &self,
+        ring: u64,
         epoch: Epoch,
         nodes: &[NodeView],
         now: Instant,
     ) -> Option<PlacementPlan> {
         let plans = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        plans.iter().find(|it| it.is_still_balanced(epoch, nodes, now)).map(|it| it.plan.clone())
+        let mut own = plans.iter().filter(|it| it.inputs.ring == ring);
+        own.find(|it| it.is_still_balanced(epoch, nodes, now)).map(|it| it.plan.clone())
     }
 
     /// Returns a kept plan that fits `inputs`, or else the result of `plan`.
@@ -59,8 +63,14 @@ impl PlanCache {
         kept.unwrap_or_else(|| {
             let plan = plan();
             let mut plans = lock();
+            let (ring, mut own) = (inputs.ring, 0);
             plans.push_front(Planned { inputs, at: now, plan: plan.clone() });
-            plans.truncate(PLANS_MAX);
+            plans.retain(|it| {
+                own += usize::from(it.inputs.ring == ring);
+                it.inputs.ring != ring || own <= PLANS_MAX
+            });
+            // Removed rings leave their plans behind.
+            plans.truncate(PLANS_MAX * RINGS_MAX);
             plan
         })
     }
@@ -69,8 +79,8 @@ impl PlanCache {
 impl Planned {
     fn fits(&self, inputs: &PlanInputs, now: Instant) -> bool {
         let ClusterView { epoch, nodes, .. } = &inputs.view;
-        (inputs.settings.goal == Goal::Balance && self.is_still_balanced(*epoch, nodes, now))
-            || self.inputs == *inputs
+        let is_same = self.inputs.ring == inputs.ring && inputs.settings.goal == Goal::Balance;
+        (is_same && self.is_still_balanced(*epoch, nodes, now)) || self.inputs == *inputs
     }
 
     fn is_still_balanced(&self, epoch: Epoch, nodes: &[NodeView], now: Instant) -> bool {
@@ -99,10 +109,14 @@ mod tests {
             records.map.epoch = epoch;
             let observed = ObservedState { bytes: [(1, bytes)].into(), ..ObservedState::default() };
             let (now, settings) =
-                (began + Duration::from_secs(seconds), settings(&records, &observed, goal));
-            let view = view(&records, &observed, now, false);
-            let inputs =
-                PlanInputs { view: view.clone(), settings: settings.clone(), threshold: 0 };
+                (began + Duration::from_secs(seconds), settings(&records, 0, &observed, goal));
+            let view = view(&records, 0, &observed, now, false);
+            let inputs = PlanInputs {
+                ring: 0,
+                view: view.clone(),
+                settings: settings.clone(),
+                threshold: 0,
+            };
             let mut is_planned = false;
             cache.get_or_plan(inputs, now, || {
                 is_planned = true;

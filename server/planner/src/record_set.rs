@@ -1,10 +1,12 @@
 //! Defines the cluster's records as one value, which decisions read and edit.
 
+use std::collections::BTreeSet;
+
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 
-use crate::operations_record::Operations;
+use crate::operations_record::{Operations, has_ended};
 
 /// The records, as read at one version.
 #[derive(Debug, Clone)]
@@ -22,6 +24,55 @@ pub struct RecordSet {
 }
 
 impl RecordSet {
+    /// Returns a ring's shards, and with those of `default` the meta group, which has its layout.
+    pub fn groups_of(&self, ring: u64) -> impl Iterator<Item = &v1::Shard> + Clone {
+        self.map.shards.iter().filter(move |shard| shard.ring == ring)
+    }
+
+    /// Returns the nodes in a ring's regions, and those with a replica of its groups. With one ring,
+    /// these are all nodes.
+    pub fn nodes_of(&self, ring: u64) -> impl Iterator<Item = &v1::Node> + Clone {
+        let inside = rings::has_several(&self.map).then(|| {
+            let mut inside = rings::nodes(&self.map, ring);
+            let meta = self.groups_of(ring).filter(|shard| shard.id == 0);
+            inside.extend(meta.flat_map(|meta| &meta.replicas).map(|replica| replica.node));
+            inside
+        });
+        self.map
+            .nodes
+            .iter()
+            .filter(move |it| inside.as_ref().is_none_or(|ids| ids.contains(&it.id)))
+    }
+
+    /// Returns the rings that have a replica on a node, or the only ring.
+    pub fn rings_on(&self, node: u64) -> BTreeSet<u64> {
+        if !rings::has_several(&self.map) {
+            return BTreeSet::from([rings::DEFAULT]);
+        }
+        let is_there = |shard: &&v1::Shard| shard.replicas.iter().any(|it| it.node == node);
+        self.map.shards.iter().filter(is_there).map(|shard| shard.ring).collect()
+    }
+
+    /// Returns the active operations that have work left in a ring. Only these make it wait, so that
+    /// a ring that is cut off holds up no other. With one ring, these are all.
+    pub fn active_in(&self, ring: u64) -> Vec<&v1::ClusterOperation> {
+        let mut active: Vec<_> = self.operations.active().collect();
+        if active.is_empty() || !rings::has_several(&self.map) {
+            return active;
+        }
+        let shards: BTreeSet<u64> = self.groups_of(ring).map(|shard| shard.id).collect();
+        active.retain(|operation| {
+            shards_ahead(operation).any(|shard| shards.contains(&shard))
+                || (operation.node != 0 && self.rings_on(operation.node).contains(&ring))
+        });
+        active
+    }
+
+    /// Returns the running and paused splits of a ring.
+    pub(crate) fn splits_in(&self, ring: u64) -> Vec<&v1::ShardSplit> {
+        self.active_in(ring).into_iter().filter_map(|operation| operation.split.as_ref()).collect()
+    }
+
     /// Returns the lowest shard id that may still appear: that of a pending split's child, or the
     /// next unassigned one.
     fn first_new_shard(&self) -> u64 {
@@ -37,6 +88,16 @@ impl RecordSet {
         // An invalid map would block every later update too.
         ShardMap::check_new(&self.map).map_err(|error| RecordsError::Invalid(error.to_string()))
     }
+}
+
+/// Returns the shards of an operation's next steps. Its transfers follow all of its moves.
+fn shards_ahead(operation: &v1::ClusterOperation) -> impl Iterator<Item = u64> {
+    let moves = operation.moves.iter().filter(|step| !has_ended(step.state()));
+    let has_moves = moves.clone().next().is_some();
+    let transfers = operation.transfers.iter().filter(move |_| !has_moves);
+    let split = operation.split.as_ref().map(|split| split.shard);
+    let merge = operation.merge.as_ref().map(|merge| merge.left);
+    moves.map(|step| step.shard).chain(transfers.map(|step| step.shard)).chain(split).chain(merge)
 }
 
 /// Failure to read or update the records.

@@ -1,6 +1,6 @@
 //! Derives the limits that follow the size of a cluster.
 
-use coracle_proto::v1;
+use coracle_proto::{rings, v1};
 
 use crate::record_set::RecordSet;
 
@@ -35,12 +35,12 @@ pub fn moves_at_a_time(records: &RecordSet) -> u32 {
     }
 }
 
-/// Returns the size at which a shard splits: the operator's, or else one that grows with their
-/// number.
-pub fn split_bytes(records: &RecordSet) -> u64 {
-    let (limit, shards) = (records.operations.split_bytes(), records.map.shards.len() as u64);
+/// Returns the size at which a ring's shards split: the operator's, or else one that grows with
+/// their number.
+pub fn split_bytes(records: &RecordSet, ring: u64) -> u64 {
+    let limit = records.operations.split_bytes(ring);
     match records.operations.split_bytes {
-        0 => limit.max(shards.saturating_sub(1) * SPLIT_BYTES_PER_SHARD),
+        0 => limit.max(rings::shards(&records.map, ring).count() as u64 * SPLIT_BYTES_PER_SHARD),
         _ => limit,
     }
 }
@@ -70,7 +70,7 @@ mod tests {
         let gib = |shards, set| {
             let mut records = testing::records((0..=shards).map(testing::shard), 3);
             (records.operations.has_default_shards, records.operations.split_bytes) = (true, set);
-            split_bytes(&records) >> 30
+            split_bytes(&records, 0) >> 30
         };
         assert_eq!([3, 1_024, 2_048, 4_096].map(|shards| gib(shards, 0)), [16, 16, 32, 64]);
         assert_eq!(gib(4_096, 1 << 30), 1);

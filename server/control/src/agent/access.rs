@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_proto::shard_map::META_SHARD;
+use coracle_proto::shard_map::{KeyspaceId, META_SHARD};
 use coracle_proto::{peer, v1};
 use prost::Message;
 
@@ -67,9 +67,15 @@ impl Agent {
         if keyspaces.is_empty() {
             return sizes;
         }
+        let map = self.map.current();
+        let ring_of = |id: u32| Some(map.as_ref()?.keyspace_by_id(KeyspaceId(id))?.ring.0);
         for group in self.host.groups() {
             if group.leads() && group.shard() != META_SHARD {
+                let ring = group.descriptor().map_or(0, |descriptor| descriptor.ring);
                 for &keyspace in keyspaces {
+                    if ring_of(keyspace).is_some_and(|it| it != ring) {
+                        continue;
+                    }
                     let bytes = group.keyspace_bytes(keyspace).await;
                     sizes.push(peer::ShardBytes { shard: group.shard().0, keyspace, bytes });
                 }

@@ -57,7 +57,8 @@ impl Agent {
         let Some(map) = self.map.current() else { return };
         let until_ms = HybridTime(version).ms() + RETENTION_MS;
         let mut pins = Vec::new();
-        for keyspace in compared_keyspaces(&map.to_proto()) {
+        let ring = group.descriptor().map_or(0, |descriptor| descriptor.ring);
+        for keyspace in compared_keyspaces(&map.to_proto(), ring) {
             if keyspace.history_ms < RETENTION_MS && pins.len() < PINS_MAX {
                 pins.push(group.pin(Pin { keyspace: keyspace.id, version, until_ms }));
             }
@@ -105,10 +106,10 @@ impl Agent {
     }
 }
 
-/// Lists the keyspaces that are compared.
-pub(crate) fn compared_keyspaces(map: &v1::ShardMap) -> Vec<v1::Keyspace> {
+/// Lists the keyspaces that are compared in a ring's shards.
+pub(crate) fn compared_keyspaces(map: &v1::ShardMap, ring: u64) -> Vec<v1::Keyspace> {
     let has_user_data = |keyspace: &&v1::Keyspace| {
         keyspace.id != SYSTEM_KEYSPACE.0 && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
     };
-    map.keyspaces.iter().filter(has_user_data).cloned().collect()
+    map.keyspaces.iter().filter(|it| it.ring == ring).filter(has_user_data).cloned().collect()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, NodeId, ShardMapError};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, NodeId, RingId, ShardMapError};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use futures_util::StreamExt;
@@ -151,12 +151,12 @@ impl Agent {
         finished.map_err(|_| "it is still serving older writes".to_owned())
     }
 
-    /// Applies the controller's map, and updates the holds of the shards that this node leads.
-    pub(super) async fn renew_holds(&self, map: Bytes) -> Result<(), Fault> {
+    /// Applies the controller's map, and updates the holds of a ring's shards that this node leads.
+    pub(super) async fn renew_holds(&self, map: Bytes, ring: u64) -> Result<(), Fault> {
         let invalid = |why: String| Fault::new(Reason::Internal, format!("not a shard map: {why}"));
         let map = v1::ShardMap::decode(map).map_err(|error| invalid(error.to_string()))?;
         self.map.update_from_proto(&map).map_err(|error| invalid(error.to_string()))?;
-        self.feed()?.renew_holds().await
+        self.feed()?.renew_holds(RingId(ring)).await
     }
 }
 

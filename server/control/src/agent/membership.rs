@@ -26,10 +26,11 @@ impl Agent {
     pub(crate) async fn create_replica(&self, create: peer::CreateReplica) -> Result<(), String> {
         let shard = v1::Shard::decode(create.descriptor).map_err(|error| error.to_string())?;
         let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
-        let initial = Descriptor { shard: shard.id, arc, epoch: shard.epoch };
+        let initial = Descriptor { shard: shard.id, ring: shard.ring, arc, epoch: shard.epoch };
         if !initial.is_valid() {
             return Err(format!("invalid descriptor for s{}", shard.id));
         }
+        self.check_region(&shard)?;
         let members: BTreeMap<u64, NodeId> =
             shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
         // The replica list of a forming shard never changes, so all replicas get the same entry 0.
@@ -98,6 +99,7 @@ impl Agent {
         };
         let status = v1::GroupStatus {
             shard: shard.0,
+            ring: group.descriptor().map_or(0, |descriptor| descriptor.ring),
             replica: group.replica().0,
             epoch: confirmed.epoch,
             joint: confirmed.joint,
@@ -171,8 +173,9 @@ impl Agent {
             ReplicaCondition::Damaged => DAMAGED,
             ReplicaCondition::Absent => ABSENT,
         };
+        let ring = shard.map_or(0, |shard| shard.ring.0);
         let (shard, replica, role) = (probe.shard, probe.replica, role.to_owned());
-        let status = v1::GroupStatus { shard, replica, role, ..Default::default() };
+        let status = v1::GroupStatus { shard, ring, replica, role, ..Default::default() };
         peer::CommandDone { body: status.encode_to_vec().into(), ..Default::default() }
     }
 }

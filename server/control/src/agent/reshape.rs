@@ -137,7 +137,7 @@ fn decode_command(request: &peer::Reshape) -> Result<GroupCommand, String> {
             GroupCommand::Absorb(MergePlan {
                 merge,
                 epoch,
-                other: Descriptor { shard: other.id, arc, epoch: other.epoch },
+                other: Descriptor { shard: other.id, ring: other.ring, arc, epoch: other.epoch },
                 frozen_at: request.frozen_at,
                 replicas,
                 rules: decode_rules(request)?,

@@ -7,21 +7,19 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{layout, v1};
+use coracle_proto::v1;
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::outlook::repairs;
-use coracle_server_planner::decide::planning::{
-    self, make_plan, plan_within, settings, to_proto, view,
-};
+use coracle_server_planner::decide::planning::{self, make_plan, plan_rebalance, stalls_of};
 use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring, scale};
 use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
-use coracle_server_planner::placement::truncate_plan;
+
 use coracle_server_planner::record_set::RecordSet;
 use tokio::time::Instant;
-use v1::{NodeState, OperationControl, OperationKind, OperationState};
+use v1::{NodeState, OperationControl, OperationKind, OperationState, RingAction};
 
 use crate::api::Api;
 use crate::failpoints::Failpoint;
@@ -36,20 +34,11 @@ impl Api<'_> {
             decommission(&mut records, request.decommission, &observed, now)?;
             return encode(&v1::PlanRebalanceResponse { plan: None });
         }
-        let mut view = view(&records, &observed, now, false);
         for weight in &request.weights {
             check_weight(weight)?;
-            let node = view.nodes.iter_mut().find(|node| node.id.0 == weight.node);
-            let node = node.ok_or_else(|| unknown_node(weight.node))?;
-            node.weight = planning::weight(weight.weight);
+            find_node(&records, weight.node).ok_or_else(|| unknown_node(weight.node))?;
         }
-        let threshold = request.threshold.unwrap_or(records.operations.threshold);
-        let settings = settings(&records, &observed, Goal::Balance);
-        let mut plan = plan_within(&view, &settings, u64::from(threshold));
-        if request.moves_max > 0 {
-            plan = truncate_plan(&view, &plan, &settings, request.moves_max as usize);
-        }
-        let plan = Some(to_proto(&records, &view, &plan));
+        let plan = Some(plan_rebalance(&records, &observed, &request, now));
         encode(&v1::PlanRebalanceResponse { plan })
     }
 
@@ -132,7 +121,7 @@ impl Api<'_> {
                     request.to_node, request.shard
                 )));
             }
-            layout::check_move(&records.map, request.shard, request.from_node, request.to_node)
+            operations::check_move(&records.map, request.shard, request.from_node, request.to_node)
                 .map_err(conflict)?;
             let moves = vec![v1::PlannedMove {
                 shard: request.shard,
@@ -240,25 +229,36 @@ impl Api<'_> {
         encode(&v1::SetNodeWeightResponse { node })
     }
 
-    pub(super) async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, Fault> {
+    pub(super) async fn handle_set_ring(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, Fault> {
         let request: v1::SetRingRequest = decode(bytes)?;
+        let action = RingAction::try_from(request.action);
+        let action = action.map_err(|_| invalid("this release does not know the ring action"))?;
+        let backups = match action {
+            RingAction::Remove => self.controller.backup.backups_of(&request.ring).await?,
+            RingAction::Set | RingAction::Create => Vec::new(),
+        };
         let observed = self.observed.lock().clone();
         let mut response = v1::SetRingResponse::default();
         let changed = self.records.change_or_refuse(|records| {
             let before = records.map.rings.clone();
-            let set = ring::set_layout(records, &observed, &request, Instant::now());
+            let set = match action {
+                RingAction::Set => ring::set_layout(records, &observed, &request, Instant::now()),
+                RingAction::Create => ring::create(records, &observed, &request),
+                // The caller may retry after a lost reply.
+                RingAction::Remove if records.operations.find_request(request_id).is_some() => {
+                    return Ok(false);
+                }
+                RingAction::Remove => {
+                    records.operations.record_request(request_id, 0);
+                    ring::remove(records, &request.ring, &backups)
+                }
+            };
             response = set.map_err(planner_fault)?;
-            if request.validate_only || before == records.map.rings {
-                return Ok(false);
-            }
-            // Its remaining moves and transfers lead to the earlier layout.
-            let operations = records.operations.list.iter_mut();
-            let outdated =
-                operations.filter(|it| is_active(it) && it.kind() == OperationKind::Balance);
-            for operation in outdated {
-                (operation.state, operation.cancelling) = (OperationState::Running.into(), true);
-            }
-            Ok(true)
+            Ok(!request.validate_only && before != records.map.rings)
         });
         let records = changed.await?;
         if !request.validate_only {
@@ -363,16 +363,18 @@ fn decommission(
 ) -> Result<(), Fault> {
     let request = v1::SetNodeStateRequest { node: id, state: NodeState::Decommissioning.into() };
     set_node_state(records, &request, true)?;
-    let stalls = make_plan(records, observed, Goal::Repair, now).stalls;
-    // A plan has no place on a node that is still copying the shard. The decommission waits for it.
-    let mut replicas = records.map.shards.iter().flat_map(|shard| &shard.replicas);
-    let awaits_copies = planning::replaces_single_node(&records.map)
-        && replicas.any(|replica| replica.becomes_voter && replica.node != id)
-        && !stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
-    let stays = |stall: &Stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id);
-    if !awaits_copies && stalls.iter().any(stays) {
-        let why: Vec<String> = stalls.iter().map(ToString::to_string).collect();
-        return Err(conflict(format!("n{id} can't be emptied: {}", why.join("; "))));
+    for ring in records.rings_on(id) {
+        let plan = make_plan(records, ring, observed, Goal::Repair, now);
+        // A plan has no place on a node that is still copying the shard. The decommission waits.
+        let mut replicas = records.map.shards.iter().flat_map(|shard| &shard.replicas);
+        let awaits_copies = planning::replaces_single_node(&records.map)
+            && replicas.any(|replica| replica.becomes_voter && replica.node != id)
+            && !plan.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
+        let stays = |stall: &Stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id);
+        if !awaits_copies && plan.stalls.iter().any(stays) {
+            let why = stalls_of(&records.map, ring, &plan).join("; ");
+            return Err(conflict(format!("n{id} can't be emptied: {why}")));
+        }
     }
     Ok(())
 }

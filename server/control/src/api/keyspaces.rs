@@ -11,10 +11,11 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE_NAME, ShardMap,
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, RingId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
-use coracle_proto::{formats, peer, v1};
+use coracle_proto::{formats, peer, rings, v1};
 use coracle_raft::clock::HybridTime;
+use coracle_server_planner::decide::ring::of_new_keyspace;
 use coracle_server_planner::record_set::RecordSet;
 use futures_util::future::join_all;
 use peer::cluster_command::Kind;
@@ -22,11 +23,11 @@ use prost::Message;
 use tokio::time::timeout;
 
 use crate::api::Api;
-use crate::reply::{decode, encode, try_again};
+use crate::reply::{decode, encode, invalid, try_again};
 
 /// Wait for a node to propose changed settings.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Wait for all shards to fix a new keyspace's first version. Beyond it the controller's clock
+/// Wait for its ring to fix a new keyspace's first version. Beyond it the controller's clock
 /// gives the version, so that a shard without a quorum does not prevent the creation.
 const FIX_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -44,33 +45,13 @@ impl Api<'_> {
         if !validate_only {
             self.publisher.publish_deletions().await?;
         }
-        let fixed = if validate_only { None } else { self.fix_first_version(&request.name).await };
+        let fixed = if validate_only { None } else { self.fix_first_version(&request).await };
         let mut created = v1::Keyspace::default();
         let changed = self.records.change_or_refuse(|RecordSet { map, ids, .. }| {
-            let requested = requested_history(request.has_history, request.history_ms);
-            let whole =
-                v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
-            let mut keyspace = v1::Keyspace {
-                id: ids.next_keyspace,
-                name: request.name.clone(),
-                entity_rule: request.entity_rule.or(Some(whole)),
-                history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
-                revision: 1,
-                change_log_off: request.change_log_off,
-                ..Default::default()
-            };
-            if let Some(existing) =
-                map.keyspaces.iter().find(|existing| existing.name == request.name)
-            {
-                // This may be a retry after a lost reply.
-                let settings =
-                    |it: &v1::Keyspace| (it.entity_rule, it.history_ms, it.change_log_off);
-                if settings(existing) == settings(&keyspace) {
-                    created = existing.clone();
-                    return Ok(false);
-                }
-                let why = format!("a keyspace named {} exists, with other settings", request.name);
-                return Err(Fault::new(Reason::KeyspaceExists, why));
+            let mut keyspace = new_keyspace(map, ids.next_keyspace, &request)?;
+            if let Some(existing) = find_same(map, &keyspace)? {
+                created = existing.clone();
+                return Ok(false);
             }
             // Check the map that this change replaces: a deletion may have been recorded just now.
             if !validate_only
@@ -100,17 +81,18 @@ impl Api<'_> {
         self.keyspace_reply(&map, &created, validate_only).await
     }
 
-    /// Fixes a version on all shards, if a keyspace may be about to get a deleted one's name.
+    /// Fixes a version in a keyspace's ring, if it may be about to get a deleted one's name.
     /// No version of that one is higher, and no later write or scan gets a lower one.
     /// A continuous backup needs it too: its cursor may lie below the new keyspace's history.
-    async fn fix_first_version(&self, name: &str) -> Option<u64> {
+    async fn fix_first_version(&self, request: &v1::CreateKeyspaceRequest) -> Option<u64> {
         let records = self.records.load().await.ok()?;
-        let exists = records.map.keyspaces.iter().any(|keyspace| keyspace.name == name);
+        let exists = records.map.keyspaces.iter().any(|keyspace| keyspace.name == request.name);
         let may_reuse_name = has_deleted_any(&records.map, records.ids.next_keyspace);
         if exists || !(may_reuse_name || self.controller.backup.writes_deltas()) {
             return None;
         }
-        let fixing = self.controller.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);
+        let ring = RingId(of_new_keyspace(&records.map, request).ok()?);
+        let fixing = self.nodes.local.data_plane().ok()?.fix_version(ring, Vec::new(), 0);
         Some(
             timeout(self.controller.host.timing().stretch(FIX_TIMEOUT, 6), fixing)
                 .await
@@ -146,7 +128,7 @@ impl Api<'_> {
         // Below that version no log is off.
         if switches_on && map.active_version >= formats::CHANGE_LOG {
             // A watch that follows the reply would fail on a shard whose log is still off.
-            self.propagate_settings(&map).await;
+            self.propagate_settings(&map, updated.ring).await;
         }
         reply
     }
@@ -165,18 +147,56 @@ impl Api<'_> {
         encode(keyspace)
     }
 
-    /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
-    /// that. Reconciliation makes up for any failure.
-    async fn propagate_settings(&self, map: &v1::ShardMap) {
+    /// Has a ring's reachable nodes propose the keyspace settings of `map`, and waits a short time
+    /// for that. Reconciliation makes up for any failure.
+    async fn propagate_settings(&self, map: &v1::ShardMap, ring: u64) {
         let command = Kind::AwaitMap(peer::AwaitMap { map: map.encode_to_vec().into() });
         let mut waits = Vec::new();
-        for node in map.nodes.iter().map(|node| NodeId(node.id)) {
+        for node in rings::nodes(map, ring).into_iter().map(NodeId) {
             if self.nodes.commands.has_contact_with(node) {
                 waits.push(self.nodes.ask::<()>(node, command.clone(), PROPAGATE_TIMEOUT));
             }
         }
         join_all(waits).await;
     }
+}
+
+/// Builds the keyspace that a request asks for.
+fn new_keyspace(
+    map: &v1::ShardMap,
+    id: u32,
+    request: &v1::CreateKeyspaceRequest,
+) -> Result<v1::Keyspace, Fault> {
+    let requested = requested_history(request.has_history, request.history_ms);
+    let whole = v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
+    Ok(v1::Keyspace {
+        id,
+        name: request.name.clone(),
+        ring: of_new_keyspace(map, request).map_err(invalid)?,
+        entity_rule: request.entity_rule.or(Some(whole)),
+        history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
+        revision: 1,
+        change_log_off: request.change_log_off,
+        ..Default::default()
+    })
+}
+
+/// Returns the keyspace with the name of a `new` one, whose creation may be a retry after a lost
+/// reply. Fails if the two differ.
+fn find_same<'a>(
+    map: &'a v1::ShardMap,
+    new: &v1::Keyspace,
+) -> Result<Option<&'a v1::Keyspace>, Fault> {
+    let settings = |it: &v1::Keyspace| (it.entity_rule, it.history_ms, it.change_log_off);
+    let how = match map.keyspaces.iter().find(|existing| existing.name == new.name) {
+        Some(it) if it.ring != new.ring => format!(
+            "in ring {}: a keyspace never changes its ring, so choose another name",
+            rings::name(map, it.ring)
+        ),
+        Some(it) if settings(it) != settings(new) => "with other settings".to_owned(),
+        same => return Ok(same),
+    };
+    Err(Fault::new(Reason::KeyspaceExists, format!("a keyspace named {} exists, {how}", new.name)))
 }
 
 /// Returns whether the cluster has ever deleted a keyspace. It does not keep their names.
@@ -230,5 +250,21 @@ mod tests {
         assert_eq!(floors_after("_deleted-2", 3, Some(7)), (7, 50));
         assert_eq!(floors_after("_deleted-2", 3, None), (HybridTime::at_ms(50).0, 50));
         assert_eq!(floors_after("orders", 4, Some(7)), (7, 0), "keyspace 3 is long gone");
+    }
+
+    #[test]
+    fn a_keyspace_is_created_again_only_in_its_ring() {
+        let (mut records, us) = coracle_server_planner::testing::two_rings();
+        let new = |map: &v1::ShardMap, ring: &str| {
+            let (name, ring) = ("users".to_owned(), ring.to_owned());
+            new_keyspace(map, 9, &v1::CreateKeyspaceRequest { name, ring, ..Default::default() })
+        };
+        let map = &mut records.map;
+        assert!(new(map, "uk").unwrap_err().message.contains("only default, us"));
+        let (abroad, at_home) = (new(map, "us").unwrap(), new(map, "").unwrap());
+        assert_eq!((abroad.ring, at_home.ring), (us, rings::DEFAULT));
+        map.keyspaces.push(abroad.clone());
+        assert_eq!(find_same(map, &abroad).unwrap(), Some(&abroad));
+        assert!(find_same(map, &at_home).unwrap_err().message.contains("in ring us"));
     }
 }

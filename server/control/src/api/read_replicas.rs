@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{limits, v1};
+use coracle_proto::{limits, rings, v1};
 use coracle_server_planner::decide::replica_records::{Constraints, plan_learners, to_proto};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::record_set::RecordSet;
@@ -18,7 +18,11 @@ impl Api<'_> {
     pub(crate) async fn handle_set_read_replicas(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetReadReplicasRequest = decode(body)?;
         if request.learners > 0
-            && self.controller.map.current().is_some_and(|map| !map.layout().is_empty())
+            && self
+                .controller
+                .map
+                .current()
+                .is_some_and(|map| !map.default_ring().layout().is_empty())
         {
             let why = "the ring has a layout: use coracle ring set --read-replicas REGION=N";
             return Err(conflict(why));
@@ -48,7 +52,7 @@ impl Api<'_> {
                 return Err(Fault::new(Reason::TooLarge, why));
             }
             let changed = before != *rules;
-            response = to_proto(&plan_learners(records, &unreachable(records)));
+            response = to_proto(&plan_learners(records, rings::DEFAULT, &unreachable(records)));
             Ok(changed && !request.validate_only)
         });
         let records = changed.await?;

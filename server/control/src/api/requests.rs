@@ -63,7 +63,7 @@ impl Api<'_> {
             Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
             Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)?).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
-            Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
+            Asked::SetRing(bytes) => self.handle_set_ring(bytes, request).await,
             Asked::GetScale(bytes) => self.handle_get_scale(bytes).await,
             Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
             Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,

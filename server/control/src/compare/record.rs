@@ -104,7 +104,9 @@ impl Record {
     /// Returns from when and for how long a shard waits, in milliseconds.
     fn wait_of(&self, shard: &v1::Shard) -> (u64, u64) {
         let covers = |result: &&v1::ShardComparison| {
-            result.start <= shard.start && shard.end.wrapping_sub(1) <= result.end.wrapping_sub(1)
+            result.ring == shard.ring
+                && result.start <= shard.start
+                && shard.end.wrapping_sub(1) <= result.end.wrapping_sub(1)
         };
         // After a split, the parent's result counts for both halves.
         let own = self.result(shard.id).filter(covers);

@@ -59,11 +59,11 @@ impl Controller {
             }
             return Ok(());
         }
-        let keyspaces = compared_keyspaces(&map);
+
         let version_max = self.version_max(&map).await?;
         let mut comparisons = Vec::new();
         for shard in map.shards.iter().filter(|shard| next.contains(&shard.id)) {
-            comparisons.push(self.compare_shard(shard, &keyspaces, map.hash_seed, version_max));
+            comparisons.push(self.compare_shard(shard, &map, version_max));
         }
         let results = join_all(comparisons).await;
         for result in &results {
@@ -76,9 +76,12 @@ impl Controller {
         }
         record::change(&self.records, |record, current| {
             // A deleted keyspace loses its history at once. The shards stay due or requested.
-            let live = compared_keyspaces(current);
-            if keyspaces.iter().all(|compared| live.iter().any(|it| it.id == compared.id)) {
-                results.iter().for_each(|result| record.add(result.clone(), current));
+            for result in &results {
+                let live = compared_keyspaces(current, result.ring);
+                let compared = compared_keyspaces(&map, result.ring);
+                if compared.iter().all(|compared| live.iter().any(|it| it.id == compared.id)) {
+                    record.add(result.clone(), current);
+                }
             }
             Ok(())
         })
@@ -113,10 +116,10 @@ impl Controller {
     async fn compare_shard(
         &self,
         shard: &v1::Shard,
-        keyspaces: &[v1::Keyspace],
-        hash_seed: u64,
+        map: &v1::ShardMap,
         version_max: u64,
     ) -> v1::ShardComparison {
+        let (keyspaces, hash_seed) = (compared_keyspaces(map, shard.ring), map.hash_seed);
         let replicas: Vec<&v1::Replica> = members(shard).collect();
         let fixed = self.fix_on_any(shard.id, &replicas).await;
         let fixed = fixed.map(|it| peer::FixedShard { version: it.version.min(version_max), ..it });
@@ -146,6 +149,7 @@ impl Controller {
         let replicas = judge(&answers);
         v1::ShardComparison {
             shard: shard.id,
+            ring: shard.ring,
             start: shard.start,
             end: shard.end,
             sequence: 0,

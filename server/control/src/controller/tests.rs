@@ -499,6 +499,18 @@ async fn stalled_node_costs_init_one_timeout_per_round() {
 }
 
 #[tokio::test]
+async fn a_later_ring_waits_for_all_its_first_replicas_from_its_own_start() {
+    let (controller, _) = start(first_map()).await;
+    let (mut forming, stall_max) = (Forming::new(&controller.nodes), Duration::from_millis(200));
+    let (mut records, us) = testing::two_rings();
+    records.map.shards[1].forming = true;
+    assert!(forming.late_rings(&records.map, stall_max).is_empty());
+    tokio::time::sleep(stall_max).await;
+    records.map.shards[us as usize].forming = true;
+    assert_eq!(forming.late_rings(&records.map, stall_max), BTreeSet::from([0]));
+}
+
+#[tokio::test]
 async fn a_node_that_has_left_gets_the_policy_while_it_runs() {
     let mut map = first_map();
     map.nodes[1].state = v1::NodeState::Gone.into();

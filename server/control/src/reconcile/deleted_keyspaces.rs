@@ -1,4 +1,4 @@
-//! Deletes the keys of a deleted keyspace on every shard, then removes the keyspace from the shard
+//! Deletes the keys of a deleted keyspace in its ring, then removes the keyspace from the shard
 //! map. That lists the pending keyspaces, so the next controller resumes the work.
 
 use std::collections::BTreeMap;
@@ -40,6 +40,10 @@ impl Controller {
             for keyspace in deleted {
                 let new = || KeyspaceCleanup { since: Instant::now(), token: Bytes::new() };
                 let cleanup = cleanups.entry(keyspace.id).or_insert_with(new);
+                // A ring that is cut off still admits writes, and would delay the others.
+                if self.observed.lock().stopped_rings.contains(&keyspace.ring.0) {
+                    cleanup.since = Instant::now();
+                }
                 if cleanup.since.elapsed() < WRITE_GRACE {
                     continue;
                 }
@@ -51,9 +55,8 @@ impl Controller {
                         if cleanup.token == before {
                             outcome = Err(fault.reason.as_str());
                         }
-                        tracing::debug!(
-                            keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
-                        );
+                        let (keyspace, reason) = (keyspace.id.0, fault.reason.as_str());
+                        tracing::debug!(keyspace, reason, "a deleted keyspace still has keys");
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Transfers leadership off draining or full nodes, to the ring's home region, and as operations
+//! Transfers leadership off draining or full nodes, to their ring's home region, and as operations
 //! request.
 //!
 //! Only a few groups transfer at a time. Without a target, a leader chooses its own successor.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::shard_map::{META_SHARD, NodeId};
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::{layout, peer, rings, v1};
 use coracle_server_planner::decide::operations;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordSet;
@@ -37,7 +37,7 @@ pub(crate) struct TransferAttempts {
     tries: BTreeMap<(u64, u64), u32>,
     /// Cleared once no leader has to leave its node.
     failures: Failures,
-    /// Whether the ring has a layout.
+    /// Whether the rings have layouts.
     has_layout: bool,
 }
 
@@ -84,7 +84,7 @@ impl Controller {
         let (wanted, done, open) = {
             let observed = self.observed.lock();
             let mut wanted = evictions(records, &observed, &attempts.failures);
-            attempts.has_layout = !layout::of(&records.map).is_empty();
+            attempts.has_layout = !records.map.rings.is_empty();
             if wanted.is_empty() {
                 attempts.failures.clear();
             }
@@ -158,11 +158,23 @@ fn evictions(
     observed: &ObservedState,
     failures: &Failures,
 ) -> Vec<(u64, u64, u64)> {
+    let of_ring = |ring: u64| evictions_in(records, ring, observed, failures);
+    let mut wanted: Vec<(u64, u64, u64)> = rings::ids(&records.map).flat_map(of_ring).collect();
+    wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !observed.full.contains(from)));
+    wanted
+}
+
+fn evictions_in(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    failures: &Failures,
+) -> Vec<(u64, u64, u64)> {
     let nodes = records.map.nodes.iter();
     let unfitness_of: BTreeMap<u64, u8> =
         nodes.map(|node| (node.id, unfitness(node, observed))).collect();
     let unfitness_of = |node: u64| unfitness_of.get(&node).copied().unwrap_or(0);
-    let (regions, now) = (layout::of(&records.map), Instant::now());
+    let (regions, now) = (layout::of(&records.map, ring), Instant::now());
     let nodes = records.map.nodes.iter();
     let distances: BTreeMap<u64, usize> =
         nodes.map(|node| (node.id, layout::rank(regions, &node.region))).collect();
@@ -173,7 +185,7 @@ fn evictions(
         false => (unfitness_of(node), regions.len()),
     };
     // The usual case, which must not visit every shard five times a second.
-    if records.map.nodes.iter().all(|node| unfitness_of(node.id) == 0 && distance(node.id) == 0) {
+    if records.nodes_of(ring).all(|node| unfitness_of(node.id) == 0 && distance(node.id) == 0) {
         return Vec::new();
     }
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
@@ -182,7 +194,7 @@ fn evictions(
     let absorbing: BTreeSet<u64> =
         merges.filter(|it| it.step() == v1::MergeStep::Absorb).map(|it| it.left).collect();
     let mut wanted: Vec<(u64, u64, u64)> = Vec::new();
-    for shard in &records.map.shards {
+    for shard in records.groups_of(ring) {
         let leader = observed.leaders.get(&shard.id).copied();
         let Some(leader) = leader.filter(|leader| {
             (unfitness_of(*leader) > 0 || distance(*leader) > 0)
@@ -216,8 +228,7 @@ fn evictions(
             wanted.push((shard.id, leader, to));
         }
     }
-    // The meta group goes last, because its leader runs this loop.
-    wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !observed.full.contains(from)));
+    // The meta group goes last, because its leader runs this loop. It waits for no other ring.
     if wanted.len() > 1 {
         wanted.retain(|(shard, _, _)| *shard != META_SHARD.0);
     }
@@ -330,7 +341,7 @@ mod tests {
         assert_eq!(first_attempts(&records, &observed), [], "no layout");
         let regions = names.into_iter().rev().collect();
         let options = v1::LayoutOptions { regions, voters: 3, ..Default::default() };
-        layout::set(&mut records.map, layout::resolve(&[], &options).unwrap());
+        layout::set(&mut records.map, rings::DEFAULT, layout::resolve(&[], &options).unwrap());
         observed.missed_at.insert(3, Instant::now());
         assert_eq!(first_attempts(&records, &observed), [(1, 1, 2), (2, 1, 2)]);
         observed.leaders.extend((0..3).map(|shard| (shard, 2)));
@@ -349,7 +360,7 @@ mod tests {
         records.map.nodes.iter_mut().zip(&names).for_each(|(it, name)| it.region.clone_from(name));
         let options =
             v1::LayoutOptions { regions: names[..3].to_vec(), voters: 3, ..Default::default() };
-        layout::set(&mut records.map, layout::resolve(&[], &options).unwrap());
+        layout::set(&mut records.map, rings::DEFAULT, layout::resolve(&[], &options).unwrap());
         let leaders = [(0, 1), (1, 2), (2, 1)].into();
         let observed = ObservedState { leaders, ..ObservedState::default() };
         assert_eq!(first_attempts(&records, &observed), [(1, 2, 1)]);
@@ -371,6 +382,18 @@ mod tests {
             goes: false,
         });
         assert_eq!(first_attempts(&records, &observed), []);
+    }
+
+    #[test]
+    fn each_ring_has_its_own_home() {
+        let (mut records, us) = testing::two_rings();
+        let first_voter = |shard: &v1::Shard| (shard.id, shard.replicas[0].node);
+        let leaders = records.map.shards.iter().map(first_voter).collect();
+        let observed = ObservedState { leaders, ..ObservedState::default() };
+        assert_eq!(first_attempts(&records, &observed), []);
+        records.map.nodes[5].region = "sfo".to_owned();
+        layout::set(&mut records.map, us, vec![testing::share("sfo", 1), testing::share("iad", 2)]);
+        assert_eq!(first_attempts(&records, &observed), [(us, 5, 6), (us + 1, 5, 6)]);
     }
 
     #[test]

@@ -1,13 +1,20 @@
 //! Sends the shard map to the nodes, and records formed shards and changed addresses in it.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{layout, peer, rings, v1};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
 
 use crate::controller::Controller;
 use crate::forming::{FORMING_STALL_MAX, Forming};
+
+/// Time after which a round records the shards that it has formed, and leaves the rest to the next.
+/// The other rings wait for new maps meanwhile.
+const FORMING_SLICE: Duration = Duration::from_secs(1);
 
 impl Controller {
     /// Runs a round whenever the agent has read the local records.
@@ -40,10 +47,20 @@ impl Controller {
     /// Creates the initial replicas of forming shards; see [`Forming`].
     pub(crate) async fn form_shards(&self, map: &v1::ShardMap, forming: &mut Forming<'_>) {
         let stall_max = self.host.timing().stretch(FORMING_STALL_MAX, 24);
-        let is_late = forming.progressed_at.elapsed() >= stall_max;
+        let (late, began) = (forming.late_rings(map, stall_max), Instant::now());
         let (mut complete, mut stalled) = (BTreeSet::new(), BTreeSet::new());
+        let has_rings = rings::has_several(map);
         for shard in map.shards.iter().filter(|shard| shard.forming) {
-            match forming.form_shard(shard, is_late, &mut stalled).await {
+            if has_rings {
+                if !complete.is_empty() && began.elapsed() >= FORMING_SLICE {
+                    break;
+                }
+                // A ring that is cut off must cost the others no timeouts.
+                let nodes = shard.replicas.iter().map(|replica| replica.node);
+                stalled
+                    .extend(nodes.filter(|it| !self.nodes.commands.has_contact_with(NodeId(*it))));
+            }
+            match forming.form_shard(shard, late.contains(&shard.ring), &mut stalled).await {
                 Ok(()) => drop(complete.insert(shard.id)),
                 Err(why) => {
                     tracing::info!(shard = shard.id, why, "initial replicas not created yet")

@@ -140,7 +140,8 @@ impl Controller {
         let uploading = self.backup.departing_uploaders(&records.map).await;
         let observed = self.observed.lock().clone();
         let mut constraints = state.constraints();
-        constraints.avoided.nodes.extend(&observed.full);
+        let mislabelled = observed.mislabelled(&records.map);
+        constraints.avoided.nodes.extend(observed.full.iter().chain(&mislabelled));
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let lost = records.map.nodes.iter();
         let lost = lost.filter(|node| observed.is_node_lost(node, &records.operations, now));
@@ -154,6 +155,8 @@ impl Controller {
         let grace = self.failpoints.grace(GRACE);
         let timed_out = state.unreachable.iter().filter(|(_, since)| now - **since >= grace);
         let full = observed.full.iter().map(|node| (*node, "has a disk under its reserve"));
+        let far =
+            mislabelled.iter().map(|node| (*node, "is far from its region: check its --region"));
         let reach = Reachability {
             lost,
             cut_off: observed.cut_off_shards(now),
@@ -162,7 +165,10 @@ impl Controller {
             disks: observed.disks.clone(),
             bytes: observed.copy_sizes(),
             unreachable: state.unreachable.keys().copied().collect(),
-            ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
+            ineligible: full
+                .chain(far)
+                .chain(timed_out.map(|(node, _)| (*node, "does not answer")))
+                .collect(),
         };
         let apply = Arc::new(move |records: &mut RecordSet| {
             let learners = apply_plan(records, &constraints);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use coracle_server_planner::record_set::RecordSet;
 use peer::ReshapeStep;
 use prost::Message;
@@ -88,10 +88,11 @@ fn nth_target(hint: Option<u64>, voters: impl Iterator<Item = u64>, attempt: usi
     targets.get(attempt % targets.len().max(1)).copied()
 }
 
-/// Attaches the entity rules of the map's keyspaces, read after the command's epoch. A keyspace
+/// Attaches the entity rules of the ring's keyspaces, read after the command's epoch. A keyspace
 /// that has left the map needs none: nobody reads its remains, and a merge does not copy them.
 pub(super) fn with_rules(command: peer::Reshape, records: &RecordSet) -> peer::Reshape {
-    let keyspaces = records.map.keyspaces.iter();
+    let ring = rings::of_shard(&records.map, command.shard);
+    let keyspaces = records.map.keyspaces.iter().filter(|keyspace| keyspace.ring == ring);
     peer::Reshape {
         keyspaces: keyspaces.map(|keyspace| keyspace.encode_to_vec().into()).collect(),
         hash_seed: records.map.hash_seed,

@@ -3,11 +3,11 @@
 //! This reverts automatic splits that are no longer needed. The shard count never falls below the
 //! initial count plus operators' splits, nor below what the nodes need.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::limits::MERGE_BYTES_MAX;
-use coracle_proto::v1;
+use coracle_proto::{layout, rings, v1};
 use tokio::time::Instant;
 
 use super::merge_step::are_neighbours;
@@ -58,16 +58,18 @@ impl AutoMerge {
             return None;
         }
         self.checked_at = Some(now);
-        let small = small_pairs(records, observed, now);
-        self.idle_since.retain(|pair, _| small.contains_key(pair));
-        for pair in small.keys() {
+        let near = rings::ids(&records.map).filter(|ring| is_near_controller(&records.map, *ring));
+        let by_ring: Vec<(u64, BTreeMap<Pair, Size>)> =
+            near.map(|ring| (ring, small_pairs(records, ring, observed, now))).collect();
+        let small: BTreeSet<Pair> =
+            by_ring.iter().flat_map(|(_, pairs)| pairs.keys()).copied().collect();
+        self.idle_since.retain(|pair, _| small.contains(pair));
+        for pair in &small {
             self.idle_since.entry(*pair).or_insert(now);
         }
         self.refused
-            .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < BACKOFF_MIN);
-        // One at a time, and only in a cluster at rest.
-        let idle = records.operations.active().next().is_none();
-        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
+            .retain(|pair, at| small.contains(pair) && now.duration_since(*at) < BACKOFF_MIN);
+        if records.operations.balancing_off {
             return None;
         }
         let is_due = |pair: &Pair| {
@@ -76,7 +78,13 @@ impl AutoMerge {
                 && !self.refused.contains_key(pair)
                 && check_backoff(&records.operations, *pair, now_ms).is_some()
         };
-        let smallest = small.into_iter().filter(|(pair, _)| is_due(pair));
+        // One at a time, and only in a ring at rest.
+        let is_at_rest = |ring: u64| {
+            records.active_in(ring).is_empty() && observed.is_stable(records, ring, now)
+        };
+        let ready =
+            by_ring.into_iter().filter(|(ring, pairs)| !pairs.is_empty() && is_at_rest(*ring));
+        let smallest = ready.flat_map(|(_, pairs)| pairs).filter(|(pair, _)| is_due(pair));
         smallest.min_by_key(|(_, size)| *size).map(|(pair, _)| pair)
     }
 
@@ -118,26 +126,35 @@ pub fn begin(records: &mut RecordSet, pair: Pair, now_ms: u64) -> Result<u64, St
     Ok(id)
 }
 
-/// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
+/// Returns whether a ring votes only in regions in which the meta group does. Any other merges only
+/// on request, because a cut link would leave its shard frozen.
+fn is_near_controller(map: &v1::ShardMap, ring: u64) -> bool {
+    let meta = map.shards.iter().find(|shard| shard.id == 0).filter(|_| rings::has_several(map));
+    let Some(near) = meta.map(|meta| layout::voters_by_region(map, meta)) else { return true };
+    layout::of(map, ring).iter().all(|it| it.voters == 0 || near.contains_key(it.region.as_str()))
+}
+
+/// Returns a ring's small, idle pairs with their sizes. Empty unless it has more shards than
 /// requested and needed.
 fn small_pairs(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     now: Instant,
 ) -> BTreeMap<Pair, Size> {
-    let ring: Vec<&v1::Shard> = records.map.shards.iter().filter(|shard| shard.id != 0).collect();
-    let requested = shard_count::floor(records, observed, now);
+    let shards: Vec<&v1::Shard> = rings::shards(&records.map, ring).collect();
+    let requested = shard_count::floor(records, ring, observed, now);
     // The requested count is unknown in clusters that predate the field.
-    if requested == 0 || ring.len() as u64 <= requested {
+    if requested == 0 || shards.len() as u64 <= requested {
         return BTreeMap::new();
     }
-    let bytes_max = (records.operations.split_bytes() / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
+    let bytes_max = (records.operations.split_bytes(ring) / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
     let load_max = records.operations.split_load() / THRESHOLD_DIVISOR;
     // A merge copies one shard on every node.
     let has_space = |shard: &v1::Shard| {
         shard.replicas.iter().all(|replica| !observed.full.contains(&replica.node))
     };
-    let pairs = ring.windows(2).filter(|pair| {
+    let pairs = shards.windows(2).filter(|pair| {
         are_neighbours(pair[0], pair[1]) && has_space(pair[0]) && has_space(pair[1])
     });
     let combined = pairs.filter_map(|pair| {
@@ -147,7 +164,7 @@ fn small_pairs(
         let load = observed.load(left).saturating_add(observed.load(right));
         // Rounded, because equal arcs differ in their last bits.
         let width: u64 = pair.iter().map(|shard| shard_count::last_offset(shard) >> 32).sum();
-        let width = if records.operations.has_default_shards { width } else { 0 };
+        let width = if records.operations.shards_asked(ring).is_default { width } else { 0 };
         (bytes <= bytes_max && load <= load_max).then_some(((left, right), (width, bytes)))
     });
     combined.collect()

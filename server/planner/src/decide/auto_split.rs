@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::limits::SHARDS_MAX;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use tokio::time::Instant;
 use v1::{SplitBy, StallCause};
 
@@ -20,8 +20,8 @@ use crate::size;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Splits from which no automatic one starts: half of all that may run, so that an operator can
-/// start some too.
+/// Splits in a ring from which no automatic one starts: half of all that may run, so that an operator
+/// can start some too.
 const TOGETHER_MAX: usize = 8;
 /// Bytes of all shards below which balancing waits only for splits that are due. Copying so few
 /// twice takes a second.
@@ -83,7 +83,9 @@ impl AutoSplit {
             return Vec::new();
         }
         self.checked_at = Some(now);
-        let mut hot = hot_shards(records, observed);
+        let ids = rings::ids(&records.map);
+        let mut hot: Vec<u64> =
+            ids.clone().flat_map(|ring| hot_shards(records, ring, observed)).collect();
         hot.extend(bottlenecks(records, observed));
         self.hot_since.retain(|shard, _| hot.contains(shard));
         for shard in hot {
@@ -91,13 +93,23 @@ impl AutoSplit {
         }
         let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
         self.refused.retain(|shard, (_, at)| is_shard(shard) && now < *at);
-        let running: Vec<&v1::ShardSplit> = records.operations.active_splits().collect();
+        ids.flat_map(|ring| self.next_in(records, ring, observed, now)).collect()
+    }
+
+    fn next_in(
+        &mut self,
+        records: &RecordSet,
+        ring: u64,
+        observed: &ObservedState,
+        now: Instant,
+    ) -> Vec<(v1::Shard, SplitBy)> {
+        let running = records.splits_in(ring);
         let slots = TOGETHER_MAX.saturating_sub(running.len());
         if records.operations.balancing_off || slots == 0 {
             return Vec::new();
         }
-        let eligible = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
-        let shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+        let eligible = |shard: &&v1::Shard| !self.refused.contains_key(&shard.id);
+        let shards: Vec<&v1::Shard> = rings::shards(&records.map, ring).filter(eligible).collect();
         let is_hot = |shard: &&v1::Shard| {
             let since = self.hot_since.get(&shard.id);
             since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
@@ -110,10 +122,10 @@ impl AutoSplit {
             self.hot_since.remove(&shard.id);
             return vec![(shard.clone(), SplitBy::Load)];
         }
-        let (mut due, mut by) = (largest(records, observed, &shards), SplitBy::Size);
-        if due.is_empty() && observed.knows_all_nodes(records, now) {
+        let (mut due, mut by) = (largest(records, ring, observed, &shards), SplitBy::Size);
+        if due.is_empty() && observed.knows_all_nodes(records, ring, now) {
             let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
-            due = shard_count::to_split(records, observed, &shards, is_ready, now);
+            due = shard_count::to_split(records, ring, observed, &shards, is_ready, now);
             by = SplitBy::Unspecified;
         }
         due.into_iter().take(slots).map(|shard| (shard.clone(), by)).collect()
@@ -142,25 +154,28 @@ impl AutoSplit {
 /// disk.
 pub(super) fn balance_delay(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     now: Instant,
 ) -> Option<&'static str> {
-    let last = records.operations.list.iter().rev().find(|it| it.split.is_some());
+    let is_own = |split: &v1::ShardSplit| rings::of_shard(&records.map, split.shard) == ring;
+    let last =
+        records.operations.list.iter().rev().find(|it| it.split.as_ref().is_some_and(is_own));
     if last.is_some_and(|it| it.state() != v1::OperationState::Done) {
         return None;
     }
-    let eligible = |it: &&v1::Shard| it.id != 0 && !observed.split_refusals.contains_key(&it.id);
-    let shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+    let eligible = |it: &&v1::Shard| !observed.split_refusals.contains_key(&it.id);
+    let shards: Vec<&v1::Shard> = rings::shards(&records.map, ring).filter(eligible).collect();
     let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
-    let total = observed.bytes.keys().map(|it| observed.size(*it)).fold(0, u64::saturating_add);
+    let total = records.groups_of(ring).map(|it| observed.size(it.id)).fold(0, u64::saturating_add);
     let is_awaited = total >= AWAITED_BYTES_MIN;
     let until = if is_awaited { now + shard_count::SPLIT_AFTER } else { now };
-    if observed.knows_all_nodes(records, now)
-        && !shard_count::to_split(records, observed, &shards, is_ready, until).is_empty()
+    if observed.knows_all_nodes(records, ring, now)
+        && !shard_count::to_split(records, ring, observed, &shards, is_ready, until).is_empty()
     {
         return Some("the shards split for the new nodes first, once no more of them join");
     }
-    let limit = size::split_bytes(records);
+    let limit = size::split_bytes(records, ring);
     let is_unsettled =
         |shard: &&v1::Shard| observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id);
     let unsettled = shards.into_iter().filter(is_unsettled);
@@ -187,13 +202,14 @@ fn has_tight_disk(observed: &ObservedState, shard: &v1::Shard) -> bool {
 /// other or with a running split, because a node takes part in one at a time.
 fn largest<'a>(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     candidates: &[&'a v1::Shard],
 ) -> Vec<&'a v1::Shard> {
-    let (limit, mut due) = (size::split_bytes(records), candidates.to_vec());
+    let (limit, mut due) = (size::split_bytes(records, ring), candidates.to_vec());
     due.retain(|shard| observed.size(shard.id) >= limit);
     due.sort_by_key(|shard| Reverse(observed.size(shard.id)));
-    let running = records.operations.active_splits();
+    let running = records.splits_in(ring).into_iter();
     let running = running.filter_map(|split| reshape::find(records, split.shard));
     let mut taken: BTreeSet<u64> = running.flat_map(|it| &it.replicas).map(|it| it.node).collect();
     due.retain(|shard| {
@@ -234,27 +250,27 @@ fn obstacle(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) ->
 }
 
 /// Explains why a shard stays above the split size, if one does.
-pub(super) fn waiting_reason(records: &RecordSet, observed: &ObservedState) -> Option<Obstacle> {
-    let (limit, shards) = (size::split_bytes(records), records.map.shards.iter());
-    shards.filter(|it| it.id != 0 && observed.size(it.id) >= limit).find_map(|shard| {
+pub(super) fn waiting_reason(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+) -> Option<Obstacle> {
+    let (limit, shards) = (size::split_bytes(records, ring), rings::shards(&records.map, ring));
+    shards.filter(|it| observed.size(it.id) >= limit).find_map(|shard| {
         let Obstacle { cause, text } = obstacle(records, observed, shard)?;
         Some(Obstacle::new(cause, format!("s{} waits to be split: {text}", shard.id)))
     })
 }
 
 /// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
-fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
-    let shards: Vec<(u64, u64)> = records
-        .map
-        .shards
-        .iter()
-        .filter(|shard| shard.id != 0)
+fn hot_shards(records: &RecordSet, ring: u64, observed: &ObservedState) -> Vec<u64> {
+    let shards: Vec<(u64, u64)> = rings::shards(&records.map, ring)
         .map(|shard| (shard.id, observed.load(shard.id)))
         .collect();
     let total: u64 = shards.iter().fold(0, |sum: u64, (_, load)| sum.saturating_add(*load));
     let mut nodes: BTreeMap<u64, u64> = BTreeMap::new();
     // Unreachable nodes must not lower the mean, even if they are not marked gone.
-    let serving = records.map.nodes.iter().filter(|node| {
+    let serving = records.nodes_of(ring).filter(|node| {
         node.state() == v1::NodeState::Active && !observed.unreachable.contains_key(&node.id)
     });
     nodes.extend(serving.map(|node| (node.id, 0)));
@@ -274,11 +290,10 @@ fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
     let mean = total / (shards.len() as u64).max(1);
     let is_skewed = |shard: &v1::Shard, load: u64| {
         let share = (u128::from(total) * u128::from(shard_count::last_offset(shard))) >> 64;
-        records.operations.has_default_shards
+        records.operations.shards_asked(ring).is_default
             && u128::from(load) * 100 >= share.max(mean.into()) * DEFAULT_HOT_PERCENT
     };
-    let data_shards = records.map.shards.iter().filter(|shard| shard.id != 0);
-    let hot = data_shards.zip(&shards).filter(|(shard, (_, load))| {
+    let hot = rings::shards(&records.map, ring).zip(&shards).filter(|(shard, (_, load))| {
         *load >= load_min
             && (*load >= mean.saturating_mul(HOT_FACTOR) || is_skewed(shard, *load))
             && count > 1
@@ -293,7 +308,7 @@ fn bottlenecks(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
     let mut shards = Vec::new();
     for (node, work) in &observed.work {
         let cores = observed.cores.get(node).copied().unwrap_or(0);
-        if !records.operations.has_default_shards || !has_idle_core(work, cores) {
+        if !has_idle_core(work, cores) {
             continue;
         }
         let is_limited = |replica: &&peer::BusyReplica| {
@@ -301,6 +316,7 @@ fn bottlenecks(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
                 && observed.leaders.get(&replica.shard) == Some(node)
                 // Below a quarter of this, the halves would merge again.
                 && observed.load(replica.shard) >= records.operations.split_load()
+ && records.operations.shards_asked(rings::of_shard(&records.map, replica.shard)).is_default
         };
         shards.extend(work.replicas.iter().filter(is_limited).map(|replica| replica.shard));
     }
@@ -325,7 +341,7 @@ pub fn confirm_size(
     (shard, points): (u64, &peer::SplitPoints),
     now: Instant,
 ) -> bool {
-    let is_large = points.bytes >= size::split_bytes(records);
+    let is_large = points.bytes >= size::split_bytes(records, rings::of_shard(&records.map, shard));
     if !is_large {
         observed.note_sample(shard, points.bytes, now);
     }

@@ -12,21 +12,21 @@ mod prune_nodes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_proto::{causes, layout, v1};
+use coracle_proto::{causes, layout, rings, v1};
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState, StallCause};
 
 use super::auto_split;
 use super::operations::OperationSpec;
-use super::planning::{make_plan, moves_of, settings, transfers_of, view};
+use super::planning::{about_ring, make_plan, moves_of, settings, transfers_of, view};
 use super::voters::surplus_moves;
-use crate::observed::ObservedState;
+use crate::observed::{ObservedState, REGION_ROUND_TRIP_MAX};
 use crate::obstacle::Obstacle;
 use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
 use crate::record_set::RecordSet;
 use repair::{RepairContext, cancel_needless, evacuate_node, replace_voters};
-use start::{begin, check_backoff};
+use start::{begin, check_balance_backoff};
 
 /// Minimum interval between leader-only rebalances: reported load covers the last 30 s.
 const LEADER_INTERVAL: Duration = Duration::from_secs(30);
@@ -52,30 +52,42 @@ pub fn schedule(
     changed |= full_disks::relieve(records, &context, now_ms);
     changed |= prune_nodes::mark_replaced_gone(records, observed, now);
     changed |= prune_nodes::prune(records, observed, now);
-    let is_idle = records.operations.active().next().is_none();
-    if is_idle && follow_layout(records, observed, now, now_ms) {
-        return true;
+    for ring in Vec::from_iter(rings::ids(&records.map)) {
+        changed |=
+            records.active_in(ring).is_empty() && improve(records, ring, observed, now, now_ms);
     }
-    if is_idle && shed_voters(records, observed, now, now_ms) {
+    changed
+}
+
+/// Starts the most urgent of the operations that wait for a ring to have no other.
+fn improve(
+    records: &mut RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
+    if follow_layout(records, ring, observed, now, now_ms)
+        || shed_voters(records, observed, now, now_ms)
+    {
         return true;
     }
     // A plan's transfers must not bring leaders into a region that has only just returned.
-    let is_steady = layout::of(&records.map).is_empty()
-        || observed
-            .missed_at
-            .keys()
-            .all(|node| observed.unreachable.contains_key(node) || observed.is_steady(*node, now));
-    let is_on = !records.operations.balancing_off;
-    if is_idle && is_steady && is_on && observed.may_balance(records, now) {
-        changed |= balance(records, observed, now, now_ms);
-    }
-    changed
+    let is_steady = layout::of(&records.map, ring).is_empty()
+        || records
+            .nodes_of(ring)
+            .all(|it| observed.unreachable.contains_key(&it.id) || observed.is_steady(it.id, now));
+    is_steady
+        && !records.operations.balancing_off
+        && observed.may_balance(records, ring, now)
+        && balance(records, ring, observed, now, now_ms)
 }
 
 /// Starts the moves that a new layout needs. They wait for no unreachable node, because the layout
 /// may be the answer to a lost region.
 fn follow_layout(
     records: &mut RecordSet,
+    ring: u64,
     observed: &ObservedState,
     now: Instant,
     now_ms: u64,
@@ -86,15 +98,20 @@ fn follow_layout(
             && observed.has_majority(shard)
             && observed.bytes.contains_key(&shard.id)
     };
-    let due: BTreeSet<u64> = map.shards.iter().filter(is_due).map(|shard| shard.id).collect();
-    let failures = check_backoff(&records.operations, kind, 0, now_ms);
+    let due: BTreeSet<u64> = records.groups_of(ring).filter(is_due).map(|shard| shard.id).collect();
+    let failures = check_balance_backoff(&records.operations, ring, now_ms);
     let Some(failures) = failures.filter(|_| !due.is_empty()) else { return false };
-    let mut moves = moves_of(&make_plan(records, observed, Goal::Repair, now));
+    let mut moves = moves_of(&make_plan(records, ring, observed, Goal::Repair, now));
     moves.retain(|step| due.contains(&step.shard));
-    begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
+    begin(
+        records,
+        OperationSpec { kind, ring, moves, failures, ..OperationSpec::default() },
+        now_ms,
+    )
 }
 
-/// Starts the removal of the voters that an operator no longer wants.
+/// Starts the removal of the voters that an operator no longer wants. Under a layout, and so with
+/// several rings, [`follow_layout`] does that.
 fn shed_voters(
     records: &mut RecordSet,
     observed: &ObservedState,
@@ -102,7 +119,9 @@ fn shed_voters(
     now_ms: u64,
 ) -> bool {
     let kind = OperationKind::Balance;
-    let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else { return false };
+    let Some(failures) = check_balance_backoff(&records.operations, rings::DEFAULT, now_ms) else {
+        return false;
+    };
     let moves = surplus_moves(records, observed, now);
     begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
@@ -128,15 +147,21 @@ fn evacuation(
 }
 
 /// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.
-fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_ms: u64) -> bool {
+fn balance(
+    records: &mut RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
     let kind = OperationKind::Balance;
-    let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else {
+    let Some(failures) = check_balance_backoff(&records.operations, ring, now_ms) else {
         return false;
     };
-    if auto_split::balance_delay(records, observed, now).is_some() {
+    if auto_split::balance_delay(records, ring, observed, now).is_some() {
         return false;
     }
-    let plan = make_plan(records, observed, Goal::Balance, now);
+    let plan = make_plan(records, ring, observed, Goal::Balance, now);
     let (mut moves, mut transfers) = (moves_of(&plan), transfers_of(&plan));
     // The shard of a stuck replica is left to the repairs, and so is the space on its node.
     for shard in &records.map.shards {
@@ -147,20 +172,21 @@ fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_
     }
     if moves.is_empty() {
         // Counts alone move no leader, or they would undo the transfers for load.
-        let cluster = view(records, observed, now, false);
-        let has_load = !settings(records, observed, Goal::Balance).counts_leaders(&cluster);
-        let last = records.operations.list.iter().rev().find(|it| it.kind() == kind);
+        let cluster = view(records, ring, observed, now, false);
+        let has_load = !settings(records, ring, observed, Goal::Balance).counts_leaders(&cluster);
+        let is_same = |it: &v1::ClusterOperation| it.kind() == kind && it.ring == ring;
+        let last = records.operations.list.iter().rev().find(|it| is_same(it));
         let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));
         if transfers.is_empty() || !has_load || is_early {
             return false;
         }
         // Earlier leader-only rebalances have nothing to undo and would crowd the history.
-        records.operations.list.retain(|op| op.kind() != kind || op.moves_all > 0 || is_active(op));
+        records.operations.list.retain(|op| !is_same(op) || op.moves_all > 0 || is_active(op));
     }
     begin(
         records,
-        OperationSpec { kind, moves, transfers, failures, ..OperationSpec::default() },
+        OperationSpec { kind, ring, moves, transfers, failures, ..OperationSpec::default() },
         now_ms,
     )
 }
@@ -173,7 +199,7 @@ pub fn balancer_status(
 ) -> v1::Balancing {
     let operations = &records.operations;
     let mut reasons = Vec::new();
-    let wait = |text: String| Obstacle::new(StallCause::Wait, text);
+
     let active: Vec<_> = operations.active().collect();
     let state = if !active.is_empty() {
         for operation in &active {
@@ -192,33 +218,17 @@ pub fn balancer_status(
         }
     } else if operations.balancing_off {
         v1::BalancerState::Off
-    } else if !observed.may_balance(records, now) {
-        let missing = observed.missing_nodes(records, now);
-        reasons.extend(missing.map(|node| wait(format!("n{node} is unreachable"))));
-        let lost = observed.damaged.len();
-        if lost > 0 {
-            let fault = "are damaged or lack the disk space to catch up";
-            reasons.push(wait(format!("{lost} replicas {fault}: they are replaced first")));
-        }
-        v1::BalancerState::Starting
-    } else if let Some(why) = auto_split::balance_delay(records, observed, now) {
-        reasons.push(wait(why.to_owned()));
-        v1::BalancerState::Starting
     } else {
-        let plan = make_plan(records, observed, Goal::Balance, now);
-        let stuck = observed.damaged.len();
-        if stuck > 0 {
-            let text = format!("{stuck} replicas lack the disk space to catch up");
-            reasons.push(Obstacle::new(StallCause::DiskSpace, text));
+        let mut states = Vec::new();
+        for ring in rings::ids(&records.map) {
+            let (state, own) = idle_status(records, ring, observed, now);
+            let named =
+                |it: Obstacle| Obstacle::new(it.cause, about_ring(&records.map, ring, &it.text));
+            states.push(state);
+            reasons.extend(own.into_iter().map(named));
         }
-        reasons.extend(full_disks::reasons(records, observed));
-        reasons.extend(observed.split_refusals.values().cloned());
-        reasons.extend(auto_split::waiting_reason(records, observed));
-        reasons.extend(plan.stalls.iter().map(Obstacle::from));
-        match reasons.is_empty() {
-            true => v1::BalancerState::Ready,
-            false => v1::BalancerState::Stalled,
-        }
+        let worst = [v1::BalancerState::Stalled, v1::BalancerState::Starting];
+        worst.into_iter().find(|it| states.contains(it)).unwrap_or(v1::BalancerState::Ready)
     };
     v1::Balancing {
         state: state.into(),
@@ -229,10 +239,57 @@ pub fn balancer_status(
         down_after_ms: operations.down_after_ms(),
         disk_fill_max: operations.disk_fill_max(),
         threshold: operations.threshold,
-        split_bytes: crate::size::split_bytes(records),
+        split_bytes: crate::size::split_bytes(records, rings::DEFAULT),
         split_load: operations.split_load(),
         split_pause_ms: operations.split_pause_ms(),
     }
+}
+
+/// Returns the state of a ring's automatic balancing while no operation is active, and its reasons.
+fn idle_status(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    now: Instant,
+) -> (v1::BalancerState, Vec<Obstacle>) {
+    let wait = |text: String| Obstacle::new(StallCause::Wait, text);
+    let (mut reasons, damaged) = (Vec::new(), observed.damaged_in(records, ring).len());
+    if !observed.may_balance(records, ring, now) {
+        let missing = observed.missing_nodes(records, ring, now);
+        reasons.extend(missing.map(|node| wait(format!("n{node} is unreachable"))));
+        if damaged > 0 {
+            let fault = "are damaged or lack the disk space to catch up";
+            reasons.push(wait(format!("{damaged} replicas {fault}: they are replaced first")));
+        }
+        return (v1::BalancerState::Starting, reasons);
+    }
+    if let Some(why) = auto_split::balance_delay(records, ring, observed, now) {
+        return (v1::BalancerState::Starting, vec![wait(why.to_owned())]);
+    }
+    if damaged > 0 {
+        let text = format!("{damaged} replicas lack the disk space to catch up");
+        reasons.push(Obstacle::new(StallCause::DiskSpace, text));
+    }
+    reasons.extend(full_disks::reasons(records, ring, observed));
+    let mislabelled = observed.mislabelled(&records.map);
+    for node in records.nodes_of(ring).filter(|node| mislabelled.contains(&node.id)) {
+        reasons.push(Obstacle::other(format!(
+            "n{} takes no replicas, because it is more than {} ms from most nodes of region {}: \
+             check its --region",
+            node.id,
+            REGION_ROUND_TRIP_MAX.as_millis(),
+            node.region
+        )));
+    }
+    let is_own = |shard: u64| rings::of_shard(&records.map, shard) == ring;
+    let refusals = observed.split_refusals.iter().filter(|(shard, _)| is_own(**shard));
+    reasons.extend(refusals.map(|(_, why)| why.clone()));
+    reasons.extend(auto_split::waiting_reason(records, ring, observed));
+    let plan = make_plan(records, ring, observed, Goal::Balance, now);
+    reasons.extend(plan.stalls.iter().map(Obstacle::from));
+    let state =
+        if reasons.is_empty() { v1::BalancerState::Ready } else { v1::BalancerState::Stalled };
+    (state, reasons)
 }
 
 #[cfg(test)]

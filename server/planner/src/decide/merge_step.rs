@@ -47,9 +47,10 @@ pub fn next(
     }
 }
 
-/// Returns whether both are data shards and `right` starts where `left` ends.
+/// Returns whether both are data shards of one ring, and `right` starts where `left` ends.
 pub(crate) fn are_neighbours(left: &v1::Shard, right: &v1::Shard) -> bool {
-    left.id != 0 && right.id != 0 && left.id != right.id && left.end != 0 && left.end == right.start
+    let is_pair = left.id != 0 && right.id != 0 && left.id != right.id && left.ring == right.ring;
+    is_pair && left.end != 0 && left.end == right.start
 }
 
 /// Returns the nodes of either shard that are in `among`.

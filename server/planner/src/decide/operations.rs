@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::limits::REPLICAS_MAX;
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, rings, v1};
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
@@ -26,8 +26,8 @@ mod waiting;
 
 pub(crate) use waiting::is_wait;
 
-/// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
-/// operations are few.
+/// Maximum active operations in a ring; more get `CONFLICT`. Cluster-wide plans run alone there, and
+/// other operations are few.
 const ACTIVE_MAX: usize = 4;
 /// Additional slots for repairs and decommissions, one per lost or departing node.
 const REPAIRS_MAX: usize = 16;
@@ -104,6 +104,8 @@ pub struct OperationSpec {
     pub node: u64,
     /// The operation that this one reverses; 0 for none.
     pub undoes: u64,
+    /// The ring of an automatic balancing.
+    pub ring: u64,
     /// Consecutive earlier failures of the same work.
     pub failures: u32,
     /// The moves, in start order.
@@ -131,14 +133,41 @@ fn is_urgent(kind: OperationKind) -> bool {
     priority(kind) < 2
 }
 
+/// Returns the active operations in the rings of a new one, without splits and merges.
+fn rivals<'a>(records: &'a RecordSet, spec: &OperationSpec) -> Vec<&'a v1::ClusterOperation> {
+    let moved = spec.moves.iter().map(|step| step.shard);
+    let shards: BTreeSet<u64> = moved.chain(spec.transfers.iter().map(|step| step.shard)).collect();
+    let affected = records.map.shards.iter().filter(|shard| shards.contains(&shard.id));
+    let mut own = records.rings_on(spec.node);
+    own.extend(affected.map(|shard| shard.ring));
+    let inside = own.iter().flat_map(|ring| records.active_in(*ring));
+    let ids: BTreeSet<u64> = inside.map(|other| other.id).collect();
+    let others = records.operations.active().filter(|it| it.split.is_none() && it.merge.is_none());
+    others.filter(|other| own.is_empty() || ids.contains(&other.id)).collect()
+}
+
+/// Checks the move of a voter between nodes, where 0 is none, by [`layout::check_move`]. With several
+/// rings, not even a region that its ring has dropped may get a new voter.
+pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<(), String> {
+    if to != 0 && rings::has_several(map) {
+        let (ring, region) = (rings::of_shard(map, shard), layout::region_of(map, to));
+        if layout::of(map, ring).iter().all(|it| it.region != region) {
+            return Err(format!(
+                "n{to} is in region {region:?}, outside ring {} of s{shard}: see coracle ring ls",
+                rings::name(map, ring)
+            ));
+        }
+    }
+    layout::check_move(map, shard, from, to)
+}
+
 /// Checks the limit on active operations. Decommissions never use up the slots of repairs.
-pub(crate) fn check_capacity(operations: &Operations, kind: OperationKind) -> Result<(), String> {
+pub(crate) fn check_capacity(records: &RecordSet, spec: &OperationSpec) -> Result<(), String> {
+    let kind = spec.kind;
     let limit = ACTIVE_MAX + usize::from(is_urgent(kind)) * REPAIRS_MAX;
-    let counts = |other: &&v1::ClusterOperation| {
-        let reshapes = other.split.is_some() || other.merge.is_some();
-        !reshapes && (kind != OperationKind::Repair || other.kind() == kind)
-    };
-    match operations.active().filter(counts).count() < limit {
+    let counts =
+        |other: &&v1::ClusterOperation| kind != OperationKind::Repair || other.kind() == kind;
+    match rivals(records, spec).into_iter().filter(counts).count() < limit {
         true => Ok(()),
         false => Err(format!("{limit} operations are already in progress")),
     }
@@ -148,17 +177,14 @@ pub(crate) fn check_capacity(operations: &Operations, kind: OperationKind) -> Re
 /// pending moves and skip shards with running ones. Other kinds are refused if their shards are
 /// busy.
 pub fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> Result<u64, String> {
-    let operations = &records.operations;
-    let active: Vec<&v1::ClusterOperation> = operations.active().collect();
-    let reshapes = |other: &v1::ClusterOperation| other.split.is_some() || other.merge.is_some();
-    let active: Vec<_> = active.into_iter().filter(|other| !reshapes(other)).collect();
+    let active = rivals(records, &spec);
     let other =
         active.iter().find(|other| is_cluster_wide(spec.kind) || is_cluster_wide(other.kind()));
     let is_urgent = is_urgent(spec.kind);
     if let Some(other) = other.filter(|_| !is_urgent) {
         return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
     }
-    check_capacity(operations, spec.kind)?;
+    check_capacity(records, &spec)?;
     if is_urgent {
         preempt(&mut records.operations, spec.kind, &spec.moves);
     }
@@ -193,6 +219,7 @@ pub fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> Resul
         began_ms: now_ms,
         node: spec.node,
         undoes: spec.undoes,
+        ring: spec.ring,
         failures: spec.failures,
         ..Default::default()
     });

@@ -1,12 +1,12 @@
 //! Says what the repair plan would do with the voters of unreachable nodes, so that `status`
 //! promises no replacement that the planner would refuse.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 
-use super::planning::{make_plan, moves_of};
+use super::planning::{about_ring, make_plan, moves_of};
 use crate::observed::ObservedState;
 use crate::placement::model::{Goal, Stall};
 use crate::plan_cache::PlanCache;
@@ -27,8 +27,10 @@ pub fn repairs(records: &RecordSet, observed: &ObservedState, now: Instant) -> V
     // This plan must not displace those that the balancer keeps.
     let mut lost = ObservedState { plans: PlanCache::default(), ..observed.clone() };
     lost.replaced.extend(stuck.keys());
-    let plan = make_plan(records, &lost, Goal::Repair, now);
-    for step in moves_of(&plan) {
+    let rings: BTreeSet<u64> = stuck.keys().flat_map(|node| records.rings_on(*node)).collect();
+    let plan = |ring: u64| (ring, make_plan(records, ring, &lost, Goal::Repair, now));
+    let plans: BTreeMap<u64, _> = rings.into_iter().map(plan).collect();
+    for step in plans.values().flat_map(moves_of) {
         stuck.entry(step.from_node).and_modify(|voters| *voters = voters.saturating_sub(1));
     }
     let repair = |(node, stuck_voters): (u64, u32)| {
@@ -37,9 +39,13 @@ pub fn repairs(records: &RecordSet, observed: &ObservedState, now: Instant) -> V
             Stall::TooFewNodes { .. } | Stall::DisksFull { .. } | Stall::QuorumLost { .. } => true,
             Stall::NotEmptied { .. } | Stall::NoEligibleLeader { .. } => false,
         };
-        let obstacle = match plan.stalls.iter().find(explains) {
+        let found = records
+            .rings_on(node)
+            .into_iter()
+            .find_map(|ring| Some((ring, plans.get(&ring)?.stalls.iter().find(explains)?)));
+        let obstacle = match found {
             _ if stuck_voters == 0 => String::new(),
-            Some(stall) => stall.to_string(),
+            Some((ring, stall)) => about_ring(&records.map, ring, &stall.to_string()),
             None => "Add nodes, or see coracle rebalance plan".to_owned(),
         };
         v1::NodeRepair { node, stuck_voters, obstacle }
@@ -62,7 +68,7 @@ mod tests {
             }
             let regions = ["a", "b", "c"].map(str::to_owned).to_vec();
             let options = v1::LayoutOptions { regions, voters: 3, ..Default::default() };
-            layout::set(&mut records.map, layout::resolve(&[], &options).unwrap());
+            layout::set(&mut records.map, 0, layout::resolve(&[], &options).unwrap());
             let unreachable = unreachable.iter().map(|node| (*node, now)).collect();
             repairs(&records, &ObservedState { unreachable, ..ObservedState::default() }, now)
         };

@@ -1,9 +1,12 @@
 //! Runs the placement planner on the records and the observed state, and converts its plans.
+//!
+//! Each ring is planned on its own, from its shards, its nodes and its layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{Epoch, NodeId, ReplicaId, ShardId};
-use coracle_proto::{layout, v1};
+use coracle_proto::{layout, rings, v1};
+use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
 use super::operations;
@@ -22,18 +25,19 @@ const FREE_ENOUGH: u64 = 8 << 30;
 /// for an incoming snapshot.
 const FREE_SHARDS: u64 = 2;
 
-/// Builds the planner's view, without lost voters. If `promote`, caught-up read replicas may be
-/// promoted, so they do not block a voter from their node.
+/// Builds the planner's view of a ring, without lost voters. If `promote`, caught-up read replicas
+/// may be promoted, so they do not block a voter from their node.
 pub fn view(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     now: Instant,
     promote: bool,
 ) -> ClusterView {
-    let nodes = node_views(records, observed, now);
+    let nodes = node_views(records, ring, observed, now);
     let lost_nodes: BTreeSet<u64> =
         nodes.iter().filter(|node| node.role == NodeRole::Lost).map(|node| node.id.0).collect();
-    let shards = records.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
+    let shards = records.groups_of(ring).filter(|shard| !shard.forming).map(|shard| {
         let (voters, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
             shard.replicas.iter().partition(|replica| is_voter(replica));
         let to_voter =
@@ -57,16 +61,27 @@ pub fn view(
     ClusterView { epoch: Epoch(records.map.epoch), nodes, shards: shards.collect() }
 }
 
-fn node_views(records: &RecordSet, observed: &ObservedState, now: Instant) -> Vec<NodeView> {
-    let abroad = layout::nodes_abroad(&records.map);
+fn node_views(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    now: Instant,
+) -> Vec<NodeView> {
+    let mut cordoned = layout::nodes_abroad(&records.map);
+    cordoned.extend(observed.mislabelled(&records.map));
+    if rings::has_several(&records.map) && !observed.reported_at.is_empty() {
+        // Only its report tells whether a new node is in the region that it names.
+        let ids = records.map.nodes.iter().map(|node| node.id);
+        cordoned.extend(ids.filter(|id| !observed.reported_at.contains_key(id)));
+    }
     let zones = layout::zones(&records.map.nodes);
-    let nodes = records.map.nodes.iter().map(|node| NodeView {
+    let nodes = records.nodes_of(placed_as(ring)).map(|node| NodeView {
         id: NodeId(node.id),
         zone: zones[&node.id].to_string(),
         region: node.region.clone(),
         weight: weight(node.weight),
         role: match observed.role(node, &records.operations, now) {
-            NodeRole::Serving if abroad.contains(&node.id) => NodeRole::Cordoned,
+            NodeRole::Serving if cordoned.contains(&node.id) => NodeRole::Cordoned,
             role => role,
         },
         disk: observed.disks.get(&node.id).copied(),
@@ -107,15 +122,23 @@ pub fn voting_regions(layout: &[v1::RegionReplicas]) -> Vec<(String, usize)> {
     voting.map(|it| (it.region.clone(), it.voters as usize)).collect()
 }
 
-/// Derives the settings of a plan from the records and the shards' sizes.
-pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
+/// Returns the ring whose layout places the replicas of `ring`: itself, except under a mutant.
+pub(crate) fn placed_as(ring: u64) -> u64 {
+    if Mutant::PlansByDefaultLayout.enabled() { rings::DEFAULT } else { ring }
+}
+
+/// Derives the settings of a ring's plan from the records and the shards' sizes.
+pub fn settings(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    goal: Goal,
+) -> PlanSettings {
     let largest = observed.bytes.values().copied().max().unwrap_or(0);
+    let (map, ring) = (&records.map, placed_as(ring));
     PlanSettings {
-        replicas: match records.map.replicas {
-            0 => PlanSettings::default().replicas,
-            count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
-        },
-        regions: voting_regions(layout::of(&records.map)),
+        replicas: (rings::voters(map, ring) as usize).min(operations::REPLICAS_AT_REST_MAX),
+        regions: voting_regions(layout::of(map, ring)),
         goal,
         fill_max: records.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
@@ -133,52 +156,61 @@ pub fn replaces_single_node(map: &v1::ShardMap) -> bool {
     let states: Vec<_> = states.filter(|it| !matches!(it, Decommissioned | Gone)).take(3).collect();
     let voters = |shard: &v1::Shard| shard.replicas.iter().filter(|it| is_voter(it)).count();
     matches!(states[..], [Active, Decommissioning] | [Decommissioning, Active])
-        && layout::of(map).is_empty()
+        && map.rings.is_empty()
         && map.shards.iter().all(|shard| voters(shard) <= 2)
 }
 
 /// Returns the settings to plan with. The recorded number of voters stays while a single node is
 /// replaced, so that the shards take later nodes as voters.
-fn settings_now(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
-    let recorded = settings(records, observed, goal);
+fn settings_now(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    goal: Goal,
+) -> PlanSettings {
+    let recorded = settings(records, ring, observed, goal);
     match replaces_single_node(&records.map) {
         true => PlanSettings { replicas: 1, ..recorded },
         false => recorded,
     }
 }
 
-/// Plans from the records and the observed state. A large cluster reuses its latest plans.
+/// Plans a ring from the records and the observed state. A large cluster reuses its latest plans.
 pub fn make_plan(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     goal: Goal,
     now: Instant,
 ) -> PlacementPlan {
     if !size::is_large(&records.map) {
-        return plan_anew(records, observed, goal, now);
+        return plan_anew(records, ring, observed, goal, now);
     }
-    let (epoch, nodes) = (Epoch(records.map.epoch), node_views(records, observed, now));
+    let (epoch, nodes) = (Epoch(records.map.epoch), node_views(records, ring, observed, now));
     if goal == Goal::Balance
-        && let Some(plan) = observed.plans.still_balanced(epoch, &nodes, now)
+        && let Some(plan) = observed.plans.still_balanced(ring, epoch, &nodes, now)
     {
         return plan;
     }
     let inputs = PlanInputs {
-        view: view(records, observed, now, false),
-        settings: settings_now(records, observed, goal),
+        ring,
+        view: view(records, ring, observed, now, false),
+        settings: settings_now(records, ring, observed, goal),
         threshold: threshold(records),
     };
-    observed.plans.get_or_plan(inputs, now, || plan_anew(records, observed, goal, now))
+    observed.plans.get_or_plan(inputs, now, || plan_anew(records, ring, observed, goal, now))
 }
 
 fn plan_anew(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     goal: Goal,
     now: Instant,
 ) -> PlacementPlan {
-    let settings = settings_now(records, observed, goal);
-    let planned = plan_within(&view(records, observed, now, false), &settings, threshold(records));
+    let settings = settings_now(records, ring, observed, goal);
+    let planned =
+        plan_within(&view(records, ring, observed, now, false), &settings, threshold(records));
     let shortages = |plan: &PlacementPlan| {
         let short = |stall: &Stall| {
             matches!(
@@ -192,7 +224,7 @@ fn plan_anew(
     if goal == Goal::Balance || shortages(&planned) == 0 {
         return planned;
     }
-    let promote = placement::plan(&view(records, observed, now, true), &settings);
+    let promote = placement::plan(&view(records, ring, observed, now, true), &settings);
     match shortages(&promote) < shortages(&planned) || promote.copies() > planned.copies() {
         true => promote,
         false => planned,
@@ -245,6 +277,19 @@ pub fn plan_within(view: &ClusterView, settings: &PlanSettings, threshold: u64) 
     placement::plan(view, &PlanSettings { goal: Goal::Repair, ..settings.clone() })
 }
 
+/// Puts the ring's name before a text about it, if there are several rings.
+pub fn about_ring(map: &v1::ShardMap, ring: u64, text: &str) -> String {
+    match rings::has_several(map) {
+        true => format!("ring {}: {text}", rings::name(map, ring)),
+        false => text.to_owned(),
+    }
+}
+
+/// Describes the stalls of a ring's plan.
+pub fn stalls_of(map: &v1::ShardMap, ring: u64, plan: &PlacementPlan) -> Vec<String> {
+    plan.stalls.iter().map(|stall| about_ring(map, ring, &stall.to_string())).collect()
+}
+
 pub(crate) fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
     let moves = plan.moves().map(|change| v1::PlannedMove {
         shard: change.shard.0,
@@ -270,16 +315,50 @@ pub(crate) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
     transfers.chain(successions).collect()
 }
 
-/// Converts a plan for the API.
-pub fn to_proto(
+/// Plans the rebalance that an operator asks for: that of each ring, one after the other.
+pub fn plan_rebalance(
     records: &RecordSet,
+    observed: &ObservedState,
+    request: &v1::PlanRebalanceRequest,
+    now: Instant,
+) -> v1::RebalancePlan {
+    let map = &records.map;
+    let (cluster_id, epoch) = (map.cluster_id.clone(), map.epoch);
+    let mut all = v1::RebalancePlan { cluster_id, epoch, ..Default::default() };
+    let totals = |node: u64| (node, v1::PlannedNode { node, ..Default::default() });
+    let mut nodes: BTreeMap<u64, v1::PlannedNode> =
+        map.nodes.iter().map(|it| totals(it.id)).collect();
+    let threshold = request.threshold.unwrap_or(records.operations.threshold);
+    for ring in rings::ids(map) {
+        let mut view = view(records, ring, observed, now, false);
+        for assumed in &request.weights {
+            let node = view.nodes.iter_mut().find(|node| node.id.0 == assumed.node);
+            node.into_iter().for_each(|node| node.weight = weight(assumed.weight));
+        }
+        let settings = settings(records, ring, observed, Goal::Balance);
+        let mut plan = plan_within(&view, &settings, u64::from(threshold));
+        if request.moves_max > 0 {
+            let left = (request.moves_max as usize).saturating_sub(all.moves.len());
+            plan = placement::truncate_plan(&view, &plan, &settings, left);
+        }
+        add_totals(&mut nodes, &view, &plan);
+        let estimate_ms = u64::try_from(plan.estimate.as_millis()).unwrap_or(u64::MAX);
+        all.bytes = all.bytes.saturating_add(plan.bytes);
+        all.estimate_ms = all.estimate_ms.saturating_add(estimate_ms);
+        all.moves_min += plan.lower_bound as u32;
+        all.moves.extend(moves_of(&plan));
+        all.transfers.extend(transfers_of(&plan));
+        all.stalled.extend(stalls_of(map, ring, &plan));
+    }
+    v1::RebalancePlan { nodes: nodes.into_values().collect(), ..all }
+}
+
+/// Adds what a ring has on each node before and after its plan.
+fn add_totals(
+    nodes: &mut BTreeMap<u64, v1::PlannedNode>,
     view: &ClusterView,
     plan: &PlacementPlan,
-) -> v1::RebalancePlan {
-    let mut nodes: BTreeMap<u64, v1::PlannedNode> = BTreeMap::new();
-    for node in &view.nodes {
-        nodes.insert(node.id.0, v1::PlannedNode { node: node.id.0, ..Default::default() });
-    }
+) {
     for shard in &view.shards {
         for voter in &shard.voters {
             let node = nodes.entry(voter.node.0).or_default();
@@ -302,16 +381,5 @@ pub fn to_proto(
             node.leaders_after += 1;
             node.load_after += shard.load;
         }
-    }
-    v1::RebalancePlan {
-        cluster_id: records.map.cluster_id.clone(),
-        epoch: records.map.epoch,
-        bytes: plan.bytes,
-        moves: moves_of(plan),
-        transfers: transfers_of(plan),
-        nodes: nodes.into_values().collect(),
-        moves_min: plan.lower_bound as u32,
-        estimate_ms: u64::try_from(plan.estimate.as_millis()).unwrap_or(u64::MAX),
-        stalled: plan.stalls.iter().map(ToString::to_string).collect(),
     }
 }

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{META_SHARD, NodeId, ReadReplicas, ReplicaId, ShardId};
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::{layout, peer, rings, v1};
 use tokio::time::Instant;
 
 use super::operations::REPLICAS_AT_REST_MAX;
 use super::replica_backoff::Avoided;
+use crate::observed::has_majority;
 use crate::placement::learners::{LearnerNode, LearnerPlan, LearnerShard, plan};
 use crate::record_set::{RecordSet, is_voter};
 
@@ -88,8 +89,8 @@ fn is_read_replica(replica: &v1::Replica) -> bool {
     !is_voter(replica) && !replica.becomes_voter
 }
 
-/// Plans the additions and removals that the read replica settings require.
-pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerPlan {
+/// Plans the additions and removals that a ring's read replica settings require.
+pub fn plan_learners(records: &RecordSet, ring: u64, constraints: &Constraints) -> LearnerPlan {
     let map = &records.map;
     let nodes = map.nodes.iter().filter(|node| {
         !matches!(
@@ -106,7 +107,7 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
     };
     let learner_nodes = nodes.map(|node| LearnerNode {
         node: NodeId(node.id),
-        zone: if layout::of(map).is_empty() { node.zone.clone() } else { node.region.clone() },
+        zone: if map.rings.is_empty() { node.zone.clone() } else { node.region.clone() },
         accepts: node.state() == v1::NodeState::Active
             && (!abroad.contains(&node.id) || is_asked_for(&node.zone))
             && !constraints.unreachable.contains_key(&node.id)
@@ -121,9 +122,14 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
         replicas.clone().any(|replica| is_departing(&replica))
             && replicas.any(|replica| is_read_replica(replica) && replica.joining)
     };
-    let is_plannable =
-        |shard: &&v1::Shard| !records.operations.has_reshape(shard.id) && !being_replaced(shard);
-    let shards = map.shards.iter().filter(|shard| has_read_replicas(shard)).filter(is_plannable);
+    // A ring that is cut off or lost would take the other rings' slots, and may need every copy.
+    let unreachable: BTreeSet<u64> = constraints.unreachable.keys().copied().collect();
+    let works = |shard: &v1::Shard| !rings::has_several(map) || has_majority(shard, &unreachable);
+    let is_plannable = |shard: &&v1::Shard| {
+        !records.operations.has_reshape(shard.id) && !being_replaced(shard) && works(shard)
+    };
+    let shards =
+        records.groups_of(ring).filter(|shard| has_read_replicas(shard)).filter(is_plannable);
     let learner_shards = shards.map(|shard| LearnerShard {
         shard: ShardId(shard.id),
         voters: {
@@ -149,25 +155,37 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
     });
     let (learner_nodes, learner_shards): (Vec<_>, Vec<_>) =
         (learner_nodes.collect(), learner_shards.collect());
-    plan(&learner_nodes, &learner_shards, &learner_rules(map))
+    plan(&learner_nodes, &learner_shards, &learner_rules(map, ring))
 }
 
 /// Returns the settings of read replicas. Under a layout, regions take the place of zones.
-fn learner_rules(map: &v1::ShardMap) -> Vec<ReadReplicas> {
-    let by_zone = map.read_replicas.iter().map(|rule| (&rule.zone, rule.learners));
-    let by_region = layout::of(map).iter().map(|it| (&it.region, it.read_replicas));
+fn learner_rules(map: &v1::ShardMap, ring: u64) -> Vec<ReadReplicas> {
+    let by_zone = map
+        .read_replicas
+        .iter()
+        .filter(|_| ring == rings::DEFAULT)
+        .map(|rule| (&rule.zone, rule.learners));
+    let by_region = layout::of(map, ring).iter().map(|it| (&it.region, it.read_replicas));
     let rules = by_zone.chain(by_region).filter(|(_, learners)| *learners > 0);
     rules.map(|(zone, learners)| ReadReplicas { zone: zone.clone(), learners }).collect()
 }
 
-/// Records the next part of the plan. Returns whether anything changed.
+/// Records the next part of each ring's plan. Returns whether anything changed.
 pub fn apply_plan(records: &mut RecordSet, constraints: &Constraints) -> bool {
-    let learners =
-        |map: &v1::ShardMap| map.shards.iter().flat_map(|s| &s.replicas).any(is_read_replica);
-    if learner_rules(&records.map).is_empty() && !learners(&records.map) {
+    let mut changed = false;
+    for ring in Vec::from_iter(rings::ids(&records.map)) {
+        changed |= apply_ring_plan(records, ring, constraints);
+    }
+    changed
+}
+
+fn apply_ring_plan(records: &mut RecordSet, ring: u64, constraints: &Constraints) -> bool {
+    if learner_rules(&records.map, ring).is_empty()
+        && !records.groups_of(ring).flat_map(|shard| &shard.replicas).any(is_read_replica)
+    {
         return false;
     }
-    let plan = plan_learners(records, constraints);
+    let plan = plan_learners(records, ring, constraints);
     let mut changed = false;
     for (shard, replica, node) in plan.remove {
         let (shard, replica, node) = (shard.0, replica.0, node.0);

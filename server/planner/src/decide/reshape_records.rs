@@ -3,7 +3,7 @@
 //!
 //! Every change has a [`Precondition`], which fails if another controller was faster.
 
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
 use super::merge_step::{are_colocated, are_neighbours, is_committed};
@@ -15,7 +15,7 @@ use super::{operations, shard_count};
 use crate::operations_record::has_ended;
 use crate::record_set::{RecordSet, is_voter};
 
-/// Maximum active splits and merges. Each probes all its replicas several times a second.
+/// Maximum active splits and merges in a ring. Each probes all its replicas several times a second.
 const RESHAPES_MAX: usize = 16;
 
 /// Applies a change. Returns false if another controller made it obsolete.
@@ -130,6 +130,7 @@ fn apply_split(
         (ReshapeChange::Split { epoch, child_epoch, leader }, SplitStep::Split) => {
             let child = v1::Shard {
                 id: split.child,
+                ring: shard.ring,
                 start: split.at,
                 end: shard.end,
                 epoch: *child_epoch,
@@ -140,7 +141,7 @@ fn apply_split(
             };
             split.set_step(SplitStep::Done);
             if !split.automatic {
-                shard_count::note_split(records);
+                shard_count::note_split(records, child.ring);
             }
             let shards = &mut records.map.shards;
             (shards[index].end, shards[index].epoch) = (split.at, *epoch);
@@ -224,7 +225,7 @@ fn apply_merge(
             records.map.shards[left].epoch = *epoch;
             merge.set_step(MergeStep::Done);
             if !merge.automatic {
-                shard_count::note_merge(records);
+                shard_count::note_merge(records, records.map.shards[left].ring);
             }
             finish(operation, OperationState::Done, String::new(), now_ms);
         }
@@ -381,8 +382,16 @@ pub fn set_automatic(records: &mut RecordSet, id: u64, automatic: bool) -> u64 {
 pub fn check_merge(records: &RecordSet, (left, right): (u64, u64)) -> Result<u64, String> {
     let shard = |id: u64| find(records, id).ok_or_else(|| format!("there is no shard s{id}"));
     let (left, right) = (shard(left)?, shard(right)?);
+    let name = |shard: &v1::Shard| rings::name(&records.map, shard.ring);
     match are_neighbours(left, right) {
         true => Ok(right.start),
+        false if left.ring != right.ring => Err(format!(
+            "s{} is in ring {}, and s{} in ring {}: only shards of one ring merge",
+            left.id,
+            name(left),
+            right.id,
+            name(right)
+        )),
         false => Err(format!(
             "s{} does not begin where s{} ends: only a shard and its right neighbour merge",
             right.id, left.id
@@ -401,7 +410,8 @@ pub fn check_can_reshape(records: &RecordSet, shards: &[u64]) -> Result<(), Stri
         }
     }
     let reshapes = |op: &&v1::ClusterOperation| op.split.is_some() || op.merge.is_some();
-    match records.operations.active().filter(reshapes).count() < RESHAPES_MAX {
+    let ring = rings::of_shard(&records.map, shards.first().copied().unwrap_or(0));
+    match records.active_in(ring).into_iter().filter(reshapes).count() < RESHAPES_MAX {
         true => Ok(()),
         false => Err(format!("{RESHAPES_MAX} splits and merges are already in progress")),
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::peer::ScaleRecord;
-use coracle_proto::v1;
+use coracle_proto::{rings, v1};
 use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
@@ -113,7 +113,7 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
     let mut watch = last.cloned().unwrap_or_default();
     let since = |holds: bool, since: Option<Instant>| holds.then(|| since.unwrap_or(now));
     // Moves cost processor time, so the next step of growth waits for those of the last one.
-    let is_settled = target < scale.wanted || records.operations.running_moves().next().is_none();
+    let is_settled = target < scale.wanted || !is_moving(records, &members);
     let smaller = target.saturating_sub(members.step(target)).max(scale.min);
     // A node that is down takes no load, unlike one that is about to start.
     let serving = members.serving(target);
@@ -153,6 +153,13 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
         disk_permille: load.map(|load| load.disk(working)),
     };
     watch
+}
+
+/// Returns whether a move runs in one of the members' rings.
+fn is_moving(records: &RecordSet, members: &Members) -> bool {
+    let own = members.rings(records);
+    let mut moves = records.operations.running_moves();
+    moves.any(|step| own.contains(&rings::of_shard(&records.map, step.shard)))
 }
 
 /// Sets `target`. `is_busy` is whether the nodes have been busy for long enough to grow, and

@@ -1,4 +1,4 @@
-//! Decides how many shards the nodes need, so that each of them leads some.
+//! Decides how many shards a ring's nodes need, so that each of them leads some.
 //!
 //! Fewer shards have larger log entries, which make a write cheaper. So the default is the least
 //! number that occupies the nodes, whatever their cores: a shard that limits itself is split for its
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::limits::SHARDS_MAX;
-use coracle_proto::{formats, layout, v1};
+use coracle_proto::{formats, layout, rings, v1};
 use tokio::time::Instant;
 use v1::NodeState;
 
@@ -40,41 +40,54 @@ const SPARE_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// Returns the default number of shards for a map with nodes and layout.
 pub fn for_new_cluster(map: &v1::ShardMap) -> u64 {
-    default_count(counted_nodes(map, |_| false).len() as u64)
+    for_new_ring(map, rings::DEFAULT)
 }
 
-/// Returns the number of a map's shards if it may be a default that only the default's rule raises.
+/// Returns the default number of shards for a ring whose layout is in the map.
+pub(super) fn for_new_ring(map: &v1::ShardMap, ring: u64) -> u64 {
+    default_count(counted_nodes(map, ring, |_| false).len() as u64)
+}
+
+/// Returns the number of shards in the ring `default` if it may be a default that only the default's
+/// rule raises.
 pub fn possible_default(map: &v1::ShardMap) -> Option<u64> {
-    let shards = map.shards.iter().filter(|shard| shard.id != 0).count() as u64;
+    let shards = rings::shards(map, rings::DEFAULT).count() as u64;
     (for_new_cluster(map)..REQUESTED_MIN).contains(&shards).then_some(shards)
 }
 
 /// Returns the fewest shards that automatic merges leave; 0 if the requested count is unknown. An
 /// operator's splits raise that count, which must not undo the splits for the nodes.
-pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    needed(records, observed, REQUESTED_MIN, Spares::Counted, now)
-        .max(records.operations.shards_requested)
-        .max(kept_for_cores(records, observed, now))
+pub(super) fn floor(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
+    needed(records, ring, observed, REQUESTED_MIN, Spares::Counted, now)
+        .max(records.operations.shards_asked(ring).requested)
+        .max(kept_for_cores(records, ring, observed, now))
 }
 
 /// Returns the default shards that merges leave for the cores of the smallest node.
-fn kept_for_cores(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
+fn kept_for_cores(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
     let operations = &records.operations;
-    let nodes = counted_nodes(&records.map, |node| observed.is_node_lost(node, operations, now));
+    let nodes =
+        counted_nodes(&records.map, ring, |node| observed.is_node_lost(node, operations, now));
     let cores = nodes.iter().filter_map(|node| observed.cores.get(node)).min();
-    let cores = cores.filter(|_| operations.has_default_shards).unwrap_or(&0);
+    let cores = cores.filter(|_| operations.shards_asked(ring).is_default).unwrap_or(&0);
     nodes.len() as u64 * PER_NODE.min((cores / CORES_PER_KEPT_SHARD).into())
 }
 
 /// Returns the number of shards to which the cluster splits for its nodes; 0 if it does not.
-fn goal(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    needed(records, observed, records.operations.shards_requested, Spares::Counted, now)
+fn goal(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
+    let requested = records.operations.shards_asked(ring).requested;
+    needed(records, ring, observed, requested, Spares::Counted, now)
 }
 
 /// Returns whether the nodes lack shards even without their spares.
-pub(crate) fn is_outgrown(records: &RecordSet, observed: &ObservedState, now: Instant) -> bool {
-    let requested = records.operations.shards_requested;
-    needed(records, observed, requested, Spares::Ignored, now) > present(records)
+pub(crate) fn is_outgrown(
+    records: &RecordSet,
+    ring: u64,
+    observed: &ObservedState,
+    now: Instant,
+) -> bool {
+    let requested = records.operations.shards_asked(ring).requested;
+    needed(records, ring, observed, requested, Spares::Ignored, now) > present(records, ring)
 }
 
 /// How to treat the nodes that may be replacements: one for each unreachable node, and at least one.
@@ -88,24 +101,25 @@ enum Spares {
 /// the nodes, or if `shards` are enough.
 fn needed(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     shards: u64,
     spares: Spares,
     now: Instant,
 ) -> u64 {
     let (map, operations) = (&records.map, &records.operations);
-    let nodes = counted_nodes(map, |node| observed.is_node_lost(node, operations, now));
+    let nodes = counted_nodes(map, ring, |node| observed.is_node_lost(node, operations, now));
     let unreachable = nodes.iter().filter(|node| observed.unreachable.contains_key(node));
     let ignored = match spares {
         Spares::Counted => 0,
         Spares::Ignored => unreachable.count().max(1),
     };
     let nodes = nodes.len().saturating_sub(ignored) as u64;
-    if operations.has_default_shards {
+    let asked = operations.shards_asked(ring);
+    if asked.is_default {
         return default_count(nodes);
     }
-    let follows = operations.shards_requested >= REQUESTED_MIN
-        && map.active_version >= formats::FULLER_RECORDS;
+    let follows = asked.requested >= REQUESTED_MIN && map.active_version >= formats::FULLER_RECORDS;
     match follows && nodes * PER_NODE_ENOUGH > shards {
         true => (nodes * PER_NODE).min(SHARDS_MAX as u64),
         false => 0,
@@ -120,8 +134,8 @@ fn default_count(nodes: u64) -> u64 {
 
 /// Returns the nodes that the shards follow. Under a layout, each region shares out its own
 /// replicas, so these are the nodes of the largest region with voters.
-fn counted_nodes(map: &v1::ShardMap, is_lost: impl Fn(&v1::Node) -> bool) -> Vec<u64> {
-    let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
+fn counted_nodes(map: &v1::ShardMap, ring: u64, is_lost: impl Fn(&v1::Node) -> bool) -> Vec<u64> {
+    let (layout, abroad) = (layout::of(map, ring), layout::nodes_abroad(map));
     let mut regions: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for node in &map.nodes {
         let votes = layout.iter().any(|it| it.region == node.region && it.voters > 0);
@@ -140,28 +154,30 @@ fn counted_nodes(map: &v1::ShardMap, is_lost: impl Fn(&v1::Node) -> bool) -> Vec
 }
 
 /// Raises the requested count after an operator's split, unless it is unknown.
-pub(super) fn note_split(records: &mut RecordSet) {
-    let requested = &mut records.operations.shards_requested;
-    *requested += u64::from(*requested > 0);
+pub(super) fn note_split(records: &mut RecordSet, ring: u64) {
+    let mut asked = records.operations.shards_asked(ring);
+    asked.requested += u64::from(asked.requested > 0);
+    records.operations.ask_shards(asked);
 }
 
 /// Lowers the requested count after an operator's merge, but only to the shards that remain.
 /// With fewer than three shards left, the count stops following the nodes.
-pub(super) fn note_merge(records: &mut RecordSet) {
-    let present = present(records);
-    let operations = &mut records.operations;
-    operations.shards_requested = operations.shards_requested.min(present);
-    operations.has_default_shards &= present >= DEFAULT_MIN;
+pub(super) fn note_merge(records: &mut RecordSet, ring: u64) {
+    let (present, mut asked) = (present(records, ring), records.operations.shards_asked(ring));
+    asked.requested = asked.requested.min(present);
+    asked.is_default &= present >= DEFAULT_MIN;
+    records.operations.ask_shards(asked);
 }
 
-/// Returns the number of data shards.
-fn present(records: &RecordSet) -> u64 {
-    records.map.shards.iter().filter(|shard| shard.id != 0).count() as u64
+/// Returns the number of a ring's shards.
+fn present(records: &RecordSet, ring: u64) -> u64 {
+    rings::shards(&records.map, ring).count() as u64
 }
 
 /// Returns the widest of `candidates` that may split, as far as the nodes need further shards.
 pub(super) fn to_split<'a>(
     records: &RecordSet,
+    ring: u64,
     observed: &ObservedState,
     candidates: &[&'a v1::Shard],
     may_split: impl Fn(&v1::Shard) -> bool,
@@ -171,26 +187,31 @@ pub(super) fn to_split<'a>(
     widest.sort_by_key(|shard| Reverse((last_offset(shard), shard.start)));
     // Narrower shards wait for the halves of the widest one.
     let half = widest.first().map_or(0, |shard| last_offset(shard) / 2);
-    let running: Vec<u64> = records.operations.active_splits().map(|it| it.shard).collect();
+    let running: Vec<u64> = records.splits_in(ring).iter().map(|it| it.shard).collect();
     widest.retain(|shard| last_offset(shard) >= half && !running.contains(&shard.id));
-    let due = (splits_due(records, observed, now) as usize).saturating_sub(running.len());
+    let due = (splits_due(records, ring, observed, now) as usize).saturating_sub(running.len());
     widest.into_iter().filter(|shard| may_split(shard)).take(due).collect()
 }
 
 /// Returns the number of shards that the nodes lack, once they are here to stay.
-fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    let sizes = &observed.scale.watches;
+fn splits_due(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
+    let regions = layout::of(&records.map, ring);
+    let is_own = |name: &str| {
+        !rings::has_several(&records.map) || regions.iter().any(|it| it.region == name)
+    };
+    let sizes: Vec<_> = observed.scale.watches.iter().filter(|(name, _)| is_own(name)).collect();
     // A missing node still counts, although another may have taken its slot.
     let has_size = !sizes.is_empty()
-        && sizes.values().all(|it| it.status.serving == it.status.target)
-        && observed.missing_nodes(records, now).next().is_none();
+        && sizes.iter().all(|(_, it)| it.status.serving == it.status.target)
+        && observed.missing_nodes(records, ring, now).next().is_none();
     let is_settled = |(_, since): &(_, Instant)| {
         // Splits that have begun go on until the spares have their shards too.
-        let has_grown = observed.outgrown_at >= Some(*since) || is_outgrown(records, observed, now);
+        let has_grown = observed.outgrown_at.get(&ring) >= Some(since)
+            || is_outgrown(records, ring, observed, now);
         has_size || now.duration_since(*since) >= if has_grown { SPLIT_AFTER } else { SPARE_FOR }
     };
     match observed.nodes.as_ref().is_some_and(is_settled) {
-        true => goal(records, observed, now).saturating_sub(present(records)),
+        true => goal(records, ring, observed, now).saturating_sub(present(records, ring)),
         false => 0,
     }
 }
@@ -225,14 +246,14 @@ mod tests {
     #[test]
     fn a_requested_count_follows_the_nodes_from_16_on() {
         let (observed, now) = (ObservedState::default(), Instant::now());
-        let of = |it: &RecordSet| goal(it, &observed, now).max(it.operations.shards_requested);
+        let of = |it: &RecordSet| goal(it, 0, &observed, now).max(it.operations.shards_requested);
         for (requested, nodes, shards) in
             [(16, 5, 16), (16, 6, 24), (16, 20, 80), (15, 20, 15), (64, 21, 64), (0, 9, 0)]
         {
             assert_eq!(of(&cluster(requested, nodes)), shards, "{requested} on {nodes} nodes");
         }
         for (requested, nodes, shards) in [(18, 6, 24), (18, 5, 18), (64, 9, 64), (15, 9, 15)] {
-            let kept = floor(&cluster(requested, nodes), &observed, now);
+            let kept = floor(&cluster(requested, nodes), 0, &observed, now);
             assert_eq!(kept, shards, "{requested} on {nodes} nodes");
         }
         let mut records = cluster(16, 9);
@@ -244,7 +265,7 @@ mod tests {
         records.map.nodes.iter_mut().for_each(|it| it.region = (it.id % 3).to_string());
         let share =
             |at: u32| v1::RegionReplicas { region: at.to_string(), voters: 1, read_replicas: 0 };
-        layout::set(&mut records.map, (0..3).map(share).collect());
+        layout::set(&mut records.map, 0, (0..3).map(share).collect());
         assert_eq!(of(&records), 16, "three nodes in each region");
     }
 
@@ -258,9 +279,9 @@ mod tests {
         for (node, &cores) in (1..).zip(cores) {
             observed.apply_report(node, &peer::NodeReport { cores, ..Default::default() }, now);
         }
-        let goal = goal(&records, &observed, now);
+        let goal = goal(&records, 0, &observed, now);
         assert_eq!(for_new_cluster(&records.map), goal);
-        (goal, floor(&records, &observed, now))
+        (goal, floor(&records, 0, &observed, now))
     }
 
     #[test]
@@ -286,7 +307,7 @@ mod tests {
                 voters,
                 read_replicas: 1 - voters,
             };
-            layout::set(map, [("a", 1), ("b", 1), ("c", 1), ("d", 0)].map(share).to_vec());
+            layout::set(map, 0, [("a", 1), ("b", 1), ("c", 1), ("d", 0)].map(share).to_vec());
         };
         assert_eq!(default_bounds(&[2, 2, 2, 8, 8, 8, 2, 2, 2, 2, 2], regions), (3, 6));
     }
@@ -304,7 +325,7 @@ mod tests {
             let mut records = cluster(present, 3);
             (records.operations.shards_requested, records.operations.has_default_shards) =
                 (4, true);
-            note_merge(&mut records);
+            note_merge(&mut records, 0);
             let operations = records.operations;
             assert_eq!(
                 (operations.shards_requested, operations.has_default_shards),
@@ -318,12 +339,12 @@ mod tests {
         let (mut records, start) = (cluster(22, 6), Instant::now());
         records.operations.shards_requested = 16;
         let mut observed = ObservedState { nodes: Some((Vec::new(), start)), ..Default::default() };
-        observed.outgrown_at = Some(start);
+        observed.outgrown_at.insert(0, start);
         let shard = |start: u64, end: u64| v1::Shard { start, end, ..Default::default() };
         let (narrow, wide) = (shard(0, 1 << 60), shard(1 << 63, 0));
         let (second, third) = (shard(1 << 60, 7 << 60), shard(1 << 60, 6 << 60));
         let points = |observed: &ObservedState, candidates: &[&v1::Shard], now| -> Vec<u64> {
-            to_split(&records, observed, candidates, |_| true, now)
+            to_split(&records, 0, observed, candidates, |_| true, now)
                 .into_iter()
                 .map(middle)
                 .collect()
@@ -342,7 +363,7 @@ mod tests {
         let (records, start) = (cluster(16, 6), Instant::now());
         let observed = ObservedState {
             nodes: Some((Vec::new(), start)),
-            outgrown_at: Some(start),
+            outgrown_at: [(0, start)].into(),
             bytes: (0..=16).map(|shard| (shard, 1 << 20)).collect(),
             reported_at: (1..=6).map(|node| (node, start)).collect(),
             ..Default::default()

@@ -3,17 +3,18 @@
 //! Missing voters need nothing here: they are repaired.
 
 use coracle_proto::reason::Reason;
-use coracle_proto::{formats, layout, v1};
+use coracle_proto::rings::{self, DEFAULT};
+use coracle_proto::{formats, v1};
 use tokio::time::Instant;
 
 use super::planning::{make_plan, moves_of, settings};
 use super::ring;
 use crate::observed::ObservedState;
-use crate::operations_record::is_active;
+
 use crate::placement::model::{Goal, Stall};
 use crate::record_set::{RecordSet, is_voter};
 
-/// Records the number of voters and says what will follow, or refuses it.
+/// Records the number of voters of the ring `default` and says what will follow, or refuses it.
 pub fn set_voters(
     records: &mut RecordSet,
     observed: &ObservedState,
@@ -29,15 +30,15 @@ pub fn set_voters(
             format!("a shard has 1, 3 or 5 voters, not {voters}"),
         ));
     }
-    let before = settings(records, observed, Goal::Repair).voters() as u32;
-    if layout::of(&records.map).is_empty() {
+    let before = settings(records, DEFAULT, observed, Goal::Repair).voters() as u32;
+    if records.map.rings.is_empty() {
         (records.map.replicas, records.operations.sheds_voters) = (voters, true);
     } else {
         let layout = Some(v1::LayoutOptions { voters, ..Default::default() });
         let request = v1::SetRingRequest { layout, ..Default::default() };
         ring::set_layout(records, observed, &request, now)?;
     }
-    let plan = make_plan(records, observed, Goal::Repair, now);
+    let plan = make_plan(records, DEFAULT, observed, Goal::Repair, now);
     let mut warnings: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
     let is_short = |it: &Stall| matches!(it, Stall::TooFewNodes { .. } | Stall::DisksFull { .. });
     if voters > before && plan.stalls.iter().any(is_short) {
@@ -55,8 +56,19 @@ pub fn set_voters(
                 .to_owned(),
         );
     }
+    if rings::has_several(&records.map) {
+        let why =
+            "this changes only the ring default: for another, run coracle ring set NAME --voters";
+        warnings.push(why.to_owned());
+    }
     // Their remaining moves lead to the earlier number.
-    for it in records.operations.list.iter_mut().filter(|it| voters != before && is_active(it)) {
+    let outdated: Vec<u64> = records.active_in(DEFAULT).iter().map(|it| it.id).collect();
+    for it in records
+        .operations
+        .list
+        .iter_mut()
+        .filter(|it| voters != before && outdated.contains(&it.id))
+    {
         if matches!(it.kind(), v1::OperationKind::Balance | v1::OperationKind::Rebalance) {
             (it.state, it.cancelling) = (v1::OperationState::Running.into(), true);
         }
@@ -78,16 +90,16 @@ pub(super) fn surplus_moves(
     observed: &ObservedState,
     now: Instant,
 ) -> Vec<v1::PlannedMove> {
-    if !records.operations.sheds_voters || !layout::of(&records.map).is_empty() {
+    if !records.operations.sheds_voters || !records.map.rings.is_empty() {
         return Vec::new();
     }
-    let wanted = settings(records, observed, Goal::Repair).voters();
+    let wanted = settings(records, DEFAULT, observed, Goal::Repair).voters();
     let has_surplus =
         |it: &v1::Shard| it.replicas.iter().filter(|it| is_voter(it)).count() > wanted;
-    if !records.map.shards.iter().any(has_surplus) || !observed.is_stable(records, now) {
+    if !records.map.shards.iter().any(has_surplus) || !observed.is_stable(records, DEFAULT, now) {
         return Vec::new();
     }
-    moves_of(&make_plan(records, observed, Goal::Repair, now))
+    moves_of(&make_plan(records, DEFAULT, observed, Goal::Repair, now))
 }
 
 #[cfg(test)]

@@ -86,8 +86,8 @@ mod tests {
                 ..ObservedState::default()
             };
             let now = since + Duration::from_secs(10);
-            assert_eq!(observed.is_stable(&records, now), missing == 0);
-            observed.may_balance(&records, now)
+            assert_eq!(observed.is_stable(&records, 0, now), missing == 0);
+            observed.may_balance(&records, 0, now)
         };
         let cases = [(3, 0), (49, 1), (50, 1), (100, 2), (100, 3)];
         let results = cases.map(|(nodes, missing)| may_balance(nodes, missing));

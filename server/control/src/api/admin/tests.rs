@@ -139,7 +139,7 @@ fn pair(voters: usize) -> RecordSet {
 fn moves_after(records: &mut RecordSet, node: u64) -> Result<Vec<(u64, u64)>, Reason> {
     let (observed, now) = (ObservedState::default(), Instant::now());
     decommission(records, node, &observed, now).map_err(|fault| fault.reason)?;
-    let plan = make_plan(records, &observed, Goal::Repair, now);
+    let plan = make_plan(records, 0, &observed, Goal::Repair, now);
     let ends = plan.moves().map(|it| (it.from.map_or(0, |from| from.node.0), it.to));
     Ok(ends.map(|(from, to)| (from, to.map_or(0, |to| to.0))).collect())
 }
@@ -155,7 +155,10 @@ fn a_single_node_is_replaced_before_during_and_after_the_copy() {
     for node in [1, 2] {
         let mut records = pair(2);
         assert_eq!(moves_after(&mut records, node), Ok(vec![(node, 0)]));
-        assert_eq!(settings(&records, &ObservedState::default(), Goal::Repair).voters(), 3);
+        assert_eq!(
+            planning::settings(&records, 0, &ObservedState::default(), Goal::Repair).voters(),
+            3
+        );
         assert_eq!(moves_after(&mut records, 3 - node), Err(Reason::Conflict), "the last node");
     }
 }

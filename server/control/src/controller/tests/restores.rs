@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::RingId;
 use coracle_raft::clock::HybridTime;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -54,6 +55,7 @@ impl ScriptedPeers for Cluster {
 impl DataPlane for Cluster {
     fn fix_version(
         &self,
+        _: RingId,
         _: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {

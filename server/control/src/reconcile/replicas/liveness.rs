@@ -27,6 +27,7 @@ impl Controller {
         }
         observed.prune(map);
         observed.note_dropped(map);
+        observed.note_majorities(map, Instant::now());
         let is_new = |node: u64| {
             self.nodes
                 .commands

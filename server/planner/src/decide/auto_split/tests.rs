@@ -66,10 +66,10 @@ fn other_shards_split_for_new_nodes_in_place_of_blocked_ones() {
     records.map.nodes = testing::records(std::iter::empty(), 5).map.nodes;
     records.operations.has_default_shards = true;
     observed.reported_at.extend((4..=5).map(|node| (node, now)));
-    observed.outgrown_at = Some(now);
+    observed.outgrown_at.insert(0, now);
     let later = now + shard_count::SPLIT_AFTER;
     let chosen = |observed: &ObservedState| -> Vec<u64> {
-        assert!(balance_delay(&records, observed, later).is_some());
+        assert!(balance_delay(&records, 0, observed, later).is_some());
         let next = AutoSplit::default().next(&records, observed, later);
         next.into_iter().map(|(shard, _)| shard.id).collect()
     };
@@ -307,7 +307,7 @@ fn balancing_does_not_wait_for_a_cleanup_on_a_tight_disk() {
         observed.split_at_ms.extend((1..=SHARDS).map(|shard| (shard, 0)));
         let (capacity, reserve) = (64 << 30, reserve_mib << 20);
         observed.disks.insert(2, Disk { capacity, used: capacity - (free_mib << 20), reserve });
-        balance_delay(&records, &observed, now).is_some()
+        balance_delay(&records, 0, &observed, now).is_some()
     };
     assert!(waits(1_088, 1_024));
     assert!(!waits(1_087, 1_024), "the cleanup may not fit");

@@ -2,6 +2,8 @@
 //!
 //! Such a node also gets no new replicas and no leaderships. Writes continue without it.
 
+use std::collections::BTreeSet;
+
 use coracle_proto::v1;
 use v1::{NodeState, OperationKind};
 
@@ -65,17 +67,21 @@ fn is_due(records: &RecordSet, observed: &ObservedState, node: u64, now_ms: u64)
     serves && !is_early && !is_active && !is_removing && !observed.unreachable.contains_key(&node)
 }
 
-/// Returns all moves that could free space on these nodes, from a single plan.
+/// Returns all moves that could free space on these nodes, from a single plan for each ring.
 fn moves_from(
     records: &RecordSet,
     context: &RepairContext<'_>,
     nodes: &[u64],
 ) -> Vec<v1::PlannedMove> {
-    let mut view = view(records, context.observed, context.now, false);
-    let full_nodes = view.nodes.iter_mut().filter(|view| nodes.contains(&view.id.0));
-    full_nodes.for_each(|view| view.role = NodeRole::Departing);
-    let plan = placement::plan(&view, &settings(records, context.observed, Goal::Repair));
-    let mut movable = moves_of(&plan);
+    let rings: BTreeSet<u64> = nodes.iter().flat_map(|node| records.rings_on(*node)).collect();
+    let mut movable = Vec::new();
+    for ring in rings {
+        let mut view = view(records, ring, context.observed, context.now, false);
+        let full_nodes = view.nodes.iter_mut().filter(|view| nodes.contains(&view.id.0));
+        full_nodes.for_each(|view| view.role = NodeRole::Departing);
+        let plan = placement::plan(&view, &settings(records, ring, context.observed, Goal::Repair));
+        movable.extend(moves_of(&plan));
+    }
     movable.retain(|step| step.to_node != 0 && context.movable.contains(&step.shard));
     movable
 }
@@ -97,8 +103,8 @@ fn select_moves(disk: Disk, mut movable: Vec<v1::PlannedMove>) -> Vec<v1::Planne
 
 /// Explains to operators why full nodes are skipped. A decommissioned or gone node may still run and
 /// report its disk, but would get no replicas anyway.
-pub(super) fn reasons(records: &RecordSet, observed: &ObservedState) -> Vec<Obstacle> {
-    let nodes = records.map.nodes.iter().filter(|node| {
+pub(super) fn reasons(records: &RecordSet, ring: u64, observed: &ObservedState) -> Vec<Obstacle> {
+    let nodes = records.nodes_of(ring).filter(|node| {
         observed.full.contains(&node.id)
             && !matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
     });

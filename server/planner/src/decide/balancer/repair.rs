@@ -1,9 +1,9 @@
 //! Decides the moves that empty decommissioned or lost nodes and replace lost or missing voters.
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_proto::{layout, v1};
+use coracle_proto::{layout, rings, v1};
 use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
@@ -11,7 +11,7 @@ use v1::{NodeState, OperationKind, OperationState};
 use super::in_place;
 use super::start::{begin, check_backoff, last_ended};
 use crate::decide::operations::{self, OperationSpec};
-use crate::decide::planning::{make_plan, moves_of, settings};
+use crate::decide::planning::{make_plan, moves_of, settings, stalls_of};
 use crate::observed::{ObservedState, has_majority};
 use crate::obstacle::{self, Obstacle};
 use crate::operations_record::{has_ended, is_active};
@@ -27,7 +27,8 @@ pub(super) struct RepairContext<'a> {
     pub(super) movable: BTreeSet<u64>,
     /// Shards with a pending or running repair move. Decommissioning waits for these.
     under_repair: BTreeSet<u64>,
-    plan: OnceCell<PlacementPlan>,
+    /// The repair plan of each ring.
+    plans: BTreeMap<u64, OnceCell<PlacementPlan>>,
 }
 
 impl<'a> RepairContext<'a> {
@@ -45,12 +46,14 @@ impl<'a> RepairContext<'a> {
         let steps = repairs.flat_map(|repair| &repair.moves);
         let open = steps.filter(|step| !has_ended(step.state()));
         let under_repair = open.map(|step| step.shard).collect();
-        RepairContext { observed, now, movable, under_repair, plan: OnceCell::new() }
+        let plans = rings::ids(&records.map).map(|ring| (ring, OnceCell::new())).collect();
+        RepairContext { observed, now, movable, under_repair, plans }
     }
 
-    /// Returns the repair plan, computed on first use.
-    fn plan(&self, records: &RecordSet) -> &PlacementPlan {
-        self.plan.get_or_init(|| make_plan(records, self.observed, Goal::Repair, self.now))
+    /// Returns a ring's repair plan, computed on first use.
+    fn plan(&self, records: &RecordSet, ring: u64) -> &PlacementPlan {
+        self.plans[&ring]
+            .get_or_init(|| make_plan(records, ring, self.observed, Goal::Repair, self.now))
     }
 }
 
@@ -136,8 +139,9 @@ pub(super) fn evacuate_node(
     let Some(failures) = check_backoff(&records.operations, kind, node, now_ms) else {
         return false;
     };
-    let plan = context.plan(records);
-    let for_node = moves_of(plan).into_iter();
+    let plans: Vec<_> =
+        records.rings_on(node).into_iter().map(|it| (it, context.plan(records, it))).collect();
+    let for_node = plans.iter().flat_map(|(_, plan)| moves_of(plan));
     let for_node: Vec<_> =
         for_node.filter(|step| step.from_node == node && is_open(step.shard)).collect();
     let Some(id) = active else {
@@ -153,8 +157,8 @@ pub(super) fn evacuate_node(
     if is_extended || is_busy {
         return is_extended;
     }
-    let stalled: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
-    let message = stalled.join("; ");
+    let stalled = plans.iter().flat_map(|(ring, plan)| stalls_of(&records.map, *ring, plan));
+    let message = Vec::from_iter(stalled).join("; ");
     let mut list = records.operations.list.iter_mut();
     let keeps = |op: &v1::ClusterOperation| {
         op.message == message || (message.is_empty() && operations::is_wait(op))
@@ -172,6 +176,23 @@ fn additions_of(plan: &PlacementPlan, context: &RepairContext<'_>) -> Vec<v1::Pl
     additions
 }
 
+/// Returns the additions in the rings of the `lost` voters, if none may return to its own node.
+fn additions_elsewhere(
+    records: &RecordSet,
+    context: &RepairContext<'_>,
+    lost: &[v1::PlannedMove],
+    rings: &BTreeSet<u64>,
+) -> Vec<v1::PlannedMove> {
+    if lost.is_empty() {
+        return Vec::new();
+    }
+    let mut observed = context.observed.clone();
+    observed.avoided_targets.extend(lost.iter().map(|it| (it.shard, it.from_node)));
+    let plans =
+        rings.iter().map(|it| make_plan(records, *it, &observed, Goal::Repair, context.now));
+    plans.flat_map(|plan| additions_of(&plan, context)).collect()
+}
+
 /// Replaces lost voters and adds missing ones, under fresh ids.
 pub(super) fn replace_voters(
     records: &mut RecordSet,
@@ -180,16 +201,20 @@ pub(super) fn replace_voters(
 ) -> bool {
     let (observed, now) = (context.observed, context.now);
     let lost = lost_voters(records, observed, now);
-    let wanted = settings(records, observed, Goal::Repair).voters();
+    let of_ring = |ring: u64| (ring, settings(records, ring, observed, Goal::Repair).voters());
+    let wanted: BTreeMap<u64, usize> = rings::ids(&records.map).map(of_ring).collect();
     let voters = |shard: &v1::Shard| {
         let stays = |voter: &&v1::Replica| {
             is_voter(voter) && !voter.goes && !observed.is_replica_lost(voter.id, now)
         };
         shard.replicas.iter().filter(stays).count()
     };
-    let is_short =
-        |shard: &v1::Shard| context.movable.contains(&shard.id) && voters(shard) < wanted;
-    if lost.is_empty() && !records.map.shards.iter().any(|it| !it.forming && is_short(it)) {
+    let is_short = |shard: &v1::Shard| {
+        context.movable.contains(&shard.id) && voters(shard) < wanted[&shard.ring]
+    };
+    let short: Vec<&v1::Shard> =
+        records.map.shards.iter().filter(|it| !it.forming && is_short(it)).collect();
+    if lost.is_empty() && short.is_empty() {
         return false;
     }
     let kind = OperationKind::Repair;
@@ -206,8 +231,7 @@ pub(super) fn replace_voters(
         return false;
     }
     let active = active.map(|operation| operation.id);
-    let short = records.map.shards.iter().filter(|it| !it.forming && is_short(it));
-    let mut moves = voter_moves(records, context, lost, in_place::resume(records, observed, short));
+    let mut moves = voter_moves(records, context, lost, &short);
     moves.retain(|step| !backed_off.contains(&step.shard));
     if let Some(active) = active {
         return operations::extend(records, active, &moves);
@@ -216,13 +240,13 @@ pub(super) fn replace_voters(
     begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
 
-/// Returns the moves that replace the `lost` voters and add missing ones. A `resumed` addition is
-/// used if the plan has none for its shard.
+/// Returns the moves that replace the `lost` voters and add those that the `short` shards lack. An
+/// earlier addition is resumed if the plan has none for its shard.
 fn voter_moves(
     records: &RecordSet,
     context: &RepairContext<'_>,
     lost: Vec<v1::PlannedMove>,
-    mut resumed: Vec<v1::PlannedMove>,
+    short: &[&v1::Shard],
 ) -> Vec<v1::PlannedMove> {
     let (observed, now) = (context.observed, context.now);
     let lost_of = |shard: u64| {
@@ -230,15 +254,13 @@ fn voter_moves(
         let voters = shard.into_iter().flat_map(|shard| &shard.replicas);
         voters.filter(|voter| is_voter(voter) && observed.is_replica_lost(voter.id, now))
     };
-    let elsewhere = match lost.is_empty() {
-        true => Vec::new(),
-        false => {
-            let mut observed = observed.clone();
-            observed.avoided_targets.extend(lost.iter().map(|it| (it.shard, it.from_node)));
-            additions_of(&make_plan(records, &observed, Goal::Repair, now), context)
-        }
-    };
-    let additions = additions_of(context.plan(records), context);
+    let mut due: BTreeSet<u64> =
+        lost.iter().map(|it| rings::of_shard(&records.map, it.shard)).collect();
+    let elsewhere = additions_elsewhere(records, context, &lost, &due);
+    due.extend(short.iter().map(|shard| shard.ring));
+    let additions = due.iter().flat_map(|ring| additions_of(context.plan(records, *ring), context));
+    let additions: Vec<v1::PlannedMove> = additions.collect();
+    let mut resumed = in_place::resume(records, observed, short.iter().copied());
     resumed.retain(|step| {
         additions.iter().all(|it| it.shard != step.shard)
             && lost_of(step.shard).next().is_none()

@@ -31,7 +31,22 @@ pub(super) fn check_backoff(
     node: u64,
     now_ms: u64,
 ) -> Option<u32> {
-    let last = last_ended(operations, kind, node);
+    backoff_after(last_ended(operations, kind, node), now_ms)
+}
+
+/// Like [`check_backoff`], for the automatic balancing of a ring.
+pub(super) fn check_balance_backoff(
+    operations: &Operations,
+    ring: u64,
+    now_ms: u64,
+) -> Option<u32> {
+    let same = |op: &&v1::ClusterOperation| {
+        op.kind() == OperationKind::Balance && op.ring == ring && !is_active(op)
+    };
+    backoff_after(operations.list.iter().rev().find(same), now_ms)
+}
+
+fn backoff_after(last: Option<&v1::ClusterOperation>, now_ms: u64) -> Option<u32> {
     let Some(failed) = last.filter(|last| last.state() == OperationState::Failed) else {
         return Some(0);
     };
@@ -42,20 +57,20 @@ pub(super) fn check_backoff(
 
 /// Starts an operation. A retry replaces its failed predecessor in the history.
 pub(super) fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> bool {
-    let (kind, node, failures) = (spec.kind, spec.node, spec.failures);
+    let OperationSpec { kind, node, ring, failures, .. } = spec;
     if spec.moves.is_empty() && spec.transfers.is_empty() {
         return false;
     }
     let is_repair = kind == OperationKind::Repair;
     // Record the preemption even if the repair cannot start until the preempted operations end.
     let preempted = is_repair
-        && operations::check_capacity(&records.operations, kind).is_ok()
+        && operations::check_capacity(records, &spec).is_ok()
         && operations::preempt(&mut records.operations, kind, &spec.moves);
     match operations::begin(records, spec, now_ms) {
         Ok(id) => {
             let is_older = |op: &v1::ClusterOperation| {
                 op.id != id
-                    && (op.kind(), op.node) == (kind, node)
+                    && (op.kind(), op.node, op.ring) == (kind, node, ring)
                     && op.state() == OperationState::Failed
             };
             records.operations.list.retain(|op| failures == 0 || !is_older(op));

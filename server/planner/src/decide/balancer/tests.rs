@@ -69,7 +69,7 @@ fn new_node_is_filled_once_the_cluster_is_stable() {
 #[test]
 fn every_planned_leader_gets_its_transfer() {
     let (mut records, observed, now) = world(3);
-    let plan = make_plan(&records, &observed, Goal::Balance, now);
+    let plan = make_plan(&records, 0, &observed, Goal::Balance, now);
     assert!(plan.moves().any(|it| it.successor.is_some()), "a leader's replica moves");
     assert!(schedule(&mut records, &observed, now, NOW_MS));
     let mut leaders = observed.leaders.clone();
@@ -98,7 +98,7 @@ fn full_disk_gets_no_replicas_and_is_reported() {
 fn balancing_respects_weights_and_threshold() {
     let (mut records, observed, now) = world(1);
     records.map.nodes[3].weight = 3_000;
-    let heavy = make_plan(&records, &observed, Goal::Balance, now);
+    let heavy = make_plan(&records, 0, &observed, Goal::Balance, now);
     assert_eq!(heavy.copies(), 7, "one replica of each of the seven shards");
     records.map.nodes[3].weight = 0;
     records.operations.threshold = 400;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::limits::REPLICAS_MAX;
-use coracle_proto::{layout, peer, v1};
+use coracle_proto::{peer, v1};
 use coracle_storage_env::Mutant;
 use v1::{NodeState, OperationKind, OperationState};
 
 use super::room::Room;
-use super::{MOVES_PER_NODE, REPLICAS_AT_REST_MAX, Reachability, is_urgent, priority};
+use super::{MOVES_PER_NODE, REPLICAS_AT_REST_MAX, Reachability, check_move, is_urgent, priority};
 use crate::observed::has_majority;
 use crate::record_set::RecordSet;
 
@@ -119,8 +119,8 @@ fn start_move(
     if let Some(why) = reach.ineligible.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
     }
-    if !Mutant::RepairsAbroad.enabled() {
-        layout::check_move(&records.map, step.shard, step.from_node, step.to_node)?;
+    if !Mutant::RepairsAbroad.enabled() && !Mutant::PlansByDefaultLayout.enabled() {
+        check_move(&records.map, step.shard, step.from_node, step.to_node)?;
     }
     let on_target = |leaving: &peer::LeavingReplica| {
         leaving.shard == step.shard && leaving.node == step.to_node

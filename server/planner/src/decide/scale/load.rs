@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use coracle_proto::layout;
 use coracle_proto::peer::ScaleRecord;
+use coracle_proto::rings;
 
 use super::slots::Members;
 use crate::decide::planning::settings;
@@ -30,7 +30,8 @@ const OWN_DATA_MIN: u128 = 100;
 pub(super) struct Load {
     cpu: u32,
     disk: u32,
-    /// Replicas of each shard in the region. Up to this size, every node holds every shard.
+    /// Replicas of each shard in the region, in the ring that has the most. Up to this size, every
+    /// node holds every shard of that ring.
     copies: u32,
 }
 
@@ -58,10 +59,14 @@ impl Load {
         let own: u128 = own.sum();
         let used = if own * 1_000 < capacity * OWN_DATA_MIN { own } else { used };
         let disk = (used * 1_000 * ids.len() as u128).checked_div(capacity)?;
-        let copies = match layout::of(&records.map).iter().find(|it| it.region == scale.region) {
-            Some(share) => share.voters + share.read_replicas,
-            None => settings(records, observed, Goal::Repair).replicas as u32,
-        };
+        let shares = records.map.rings.iter().flat_map(|ring| &ring.regions);
+        let copies = shares
+            .filter(|it| it.region == scale.region)
+            .map(|it| it.voters + it.read_replicas)
+            .max();
+        let copies = copies.unwrap_or_else(|| {
+            settings(records, rings::DEFAULT, observed, Goal::Repair).replicas as u32
+        });
         Some(Load { cpu, disk: u32::try_from(disk).unwrap_or(u32::MAX), copies })
     }
 

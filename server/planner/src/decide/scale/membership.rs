@@ -97,7 +97,8 @@ pub(super) fn doubtful<'a>(
     let elsewhere: BTreeSet<&str> =
         uncounted.iter().filter(is_elsewhere).map(|node| node.region.as_str()).collect();
     // Under a layout, a region that is down is another one too, also after it has been replaced.
-    let is_placed = |region: &str| layout::of(&records.map).iter().any(|it| it.region == region);
+    let shares = records.map.rings.iter().flat_map(|ring| &ring.regions);
+    let is_placed = |region: &str| shares.clone().any(|it| it.region == region);
     let is_lost = |node| inputs.observed.is_node_lost(node, &records.operations, inputs.now);
     let is_other = |node: &'a v1::Node| {
         let is_apart = is_placed(&scale.region) && (is_placed(&node.region) || is_lost(node));

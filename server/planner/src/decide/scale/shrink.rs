@@ -1,4 +1,4 @@
-//! Checks whether a region can do with fewer nodes, by a trial plan.
+//! Checks whether a region can do with fewer nodes, by a trial plan for each of its rings.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use coracle_proto::v1::NodeState;
 
 use super::Inputs;
 use super::slots::Members;
-use crate::decide::planning::make_plan;
-use crate::placement::model::{Goal, Stall};
+use crate::decide::planning::{make_plan, stalls_of};
+use crate::placement::model::{Goal, PlacementPlan, Stall};
 use crate::record_set::{RecordSet, is_voter};
 
 /// Checks that nothing else goes on. Only an automatic step waits for that.
@@ -21,7 +21,8 @@ pub(super) fn check_quiet(
 ) -> Result<(), String> {
     let in_service = records.map.nodes.iter().filter(|node| node.state() == NodeState::Active);
     let versions: BTreeSet<&str> = in_service.map(|node| node.version.as_str()).collect();
-    let cause = if records.operations.active().next().is_some() {
+    let is_busy = |ring: u64| !records.active_in(ring).is_empty();
+    let cause = if members.rings(records).into_iter().any(is_busy) {
         "an operation"
     } else if inputs.has_job {
         "a backup or restore"
@@ -49,7 +50,8 @@ pub(super) fn check(
     if members.end() <= size {
         return Ok(());
     }
-    if members.has_lost_below(size) || !inputs.observed.is_stable(records, inputs.now) {
+    let is_stable = |ring: u64| inputs.observed.is_stable(records, ring, inputs.now);
+    if members.has_lost_below(size) || !members.rings(records).into_iter().all(is_stable) {
         return Err("shrinking waits until all nodes and replicas work: see coracle doctor".into());
     }
     check_plan(records, members, size, inputs)
@@ -71,7 +73,8 @@ pub(super) fn check_plan(
     // The plan places only voters.
     let regions: BTreeSet<&str> =
         members.all.iter().map(|it| layout::region_of(&records.map, it.id)).collect();
-    let shares = layout::of(&records.map).iter().filter(|it| regions.contains(it.region.as_str()));
+    let shares = records.map.rings.iter().flat_map(|ring| &ring.regions);
+    let shares = shares.filter(|it| regions.contains(it.region.as_str()));
     let copies = shares.map(|it| it.voters + it.read_replicas).max().unwrap_or(0);
     if size < copies {
         return Err(format!("the layout needs {copies} nodes in this region: see coracle ring ls"));
@@ -81,13 +84,28 @@ pub(super) fn check_plan(
     for node in trial.map.nodes.iter_mut().filter(|node| leaves(node.id)) {
         node.state = NodeState::Decommissioning.into();
     }
-    let plan = make_plan(&trial, inputs.observed, Goal::Repair, inputs.now);
     let is_stuck =
         |stall: &Stall| matches!(stall, Stall::NotEmptied { node, .. } if leaves(node.0));
-    if plan.stalls.iter().any(is_stuck) {
-        let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
-        return Err(format!("{size} nodes cannot take the replicas: {}", why.join("; ")));
+    let mut observed = inputs.observed.clone();
+    for ring in members.rings(records) {
+        let plan = make_plan(&trial, ring, &observed, Goal::Repair, inputs.now);
+        if plan.stalls.iter().any(is_stuck) {
+            let why = stalls_of(&records.map, ring, &plan).join("; ");
+            return Err(format!("{size} nodes cannot take the replicas: {why}"));
+        }
+        check_zones(records, &plan, size)?;
+        // The next ring gets only the space that this one leaves.
+        for step in plan.moves() {
+            if let Some(disk) = step.to.and_then(|node| observed.disks.get_mut(&node.0)) {
+                disk.used = disk.used.saturating_add(step.bytes);
+            }
+        }
     }
+    Ok(())
+}
+
+/// Checks that the shards that survive a zone still do after a plan.
+fn check_zones(records: &RecordSet, plan: &PlacementPlan, size: u32) -> Result<(), String> {
     let zones = layout::zones(&records.map.nodes);
     let survives_zone = |nodes: &[u64]| Survival::of(nodes, &zones, |_| true, |_, _| true).zone;
     for shard in &records.map.shards {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_proto::peer::{NodeSlot, ScaleRecord};
+use coracle_proto::rings;
 use coracle_proto::v1::{self, NodeState, OperationKind, OperationState};
 
 use super::{Inputs, membership};
@@ -70,6 +71,15 @@ impl Members {
         let all = membership::live_nodes(records, inputs).into_iter().filter_map(member).collect();
         let doubts = membership::doubtful(records, scale, inputs).into_iter().map(doubt).collect();
         Members { all, doubts }
+    }
+
+    /// Returns the rings that use any member, or the only ring. The size waits for no other.
+    pub(super) fn rings(&self, records: &RecordSet) -> Vec<u64> {
+        let is_member = |node: &v1::Node| self.all.iter().any(|it| it.id == node.id);
+        let is_own = |ring: &u64| {
+            !rings::has_several(&records.map) || records.nodes_of(*ring).any(is_member)
+        };
+        rings::ids(&records.map).filter(is_own).collect()
     }
 
     /// Returns the smallest size that includes every member.

@@ -301,7 +301,7 @@ fn unsafe_sizes_are_refused() {
     assert!(refusal(3, |world| world.set_load(100, 840)).contains("cannot take"));
     let with_readers = |world: &mut World| {
         let share = v1::RegionReplicas { region: String::new(), voters: 3, read_replicas: 1 };
-        coracle_proto::layout::set(&mut world.records.map, vec![share]);
+        coracle_proto::layout::set(&mut world.records.map, 0, vec![share]);
     };
     assert!(refusal(3, with_readers).contains("needs 4 nodes"));
     assert!(refusal(9, |world| world.observed.scale.slots.clear()).contains("node.slot"));

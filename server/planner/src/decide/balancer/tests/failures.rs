@@ -102,7 +102,7 @@ fn other_shards_are_balanced_while_a_replica_is_stuck() {
     assert_eq!(balance.kind(), OperationKind::Balance);
     let moves = routes(&balance);
     assert!(!moves.is_empty() && moves.iter().all(|it| it.0 != 1 && it.2 == 4), "{moves:?}");
-    assert!(!observed.is_stable(&records, now), "merges wait");
+    assert!(!observed.is_stable(&records, 0, now), "merges wait");
 }
 
 #[test]

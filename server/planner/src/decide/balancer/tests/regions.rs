@@ -19,7 +19,7 @@ fn set_layout(records: &mut RecordSet, regions: &[(&str, u32)]) {
         voters: *voters,
         read_replicas: u32::from(*voters == 0),
     });
-    layout::set(&mut records.map, regions.collect());
+    layout::set(&mut records.map, 0, regions.collect());
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn voters_follow_a_corrected_region_once_the_layout_has_a_node_for_them() {
 #[test]
 fn zones_of_one_name_in_three_regions_each_keep_a_voter() {
     let (records, observed, now) = spread("abca");
-    let plan = make_plan(&records, &observed, Goal::Balance, now);
+    let plan = make_plan(&records, 0, &observed, Goal::Balance, now);
     let moves = moves_of(&plan);
     assert!(!moves.is_empty() && moves.iter().all(|step| step.from_node == 1), "{moves:?}");
 }
@@ -86,7 +86,7 @@ fn naming_a_region_node_by_node_splits_no_zone() {
     }
     for named in [0, 3, 1, 4, 2, 5] {
         records.map.nodes[named].region = "a".to_owned();
-        let moves = moves_of(&make_plan(&records, &observed, Goal::Balance, now));
+        let moves = moves_of(&make_plan(&records, 0, &observed, Goal::Balance, now));
         assert!(moves.iter().all(|step| step.from_node == 1), "{moves:?}");
     }
 }
@@ -95,7 +95,7 @@ fn naming_a_region_node_by_node_splits_no_zone() {
 fn read_replicas_of_a_zone_stay_out_of_its_namesake_abroad() {
     let (mut records, ..) = spread("aaab");
     records.map.read_replicas.push(v1::ReadReplicas { zone: "default".to_owned(), learners: 1 });
-    assert_eq!(plan_learners(&records, &Constraints::default()).add, []);
+    assert_eq!(plan_learners(&records, 0, &Constraints::default()).add, []);
     records.map.nodes[..3].iter_mut().for_each(|node| node.zone = "home".to_owned());
-    assert_eq!(plan_learners(&records, &Constraints::default()).add.len() as u64, SHARDS);
+    assert_eq!(plan_learners(&records, 0, &Constraints::default()).add.len() as u64, SHARDS);
 }

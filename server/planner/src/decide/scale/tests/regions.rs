@@ -85,12 +85,12 @@ fn a_region_without_a_size_holds_back_no_other() {
     let new = world.join("a", 6).unwrap();
     assert_eq!([new, 7].map(|node| world.signal(node, 3)), [Ok(7), Ok(5)]);
     let share = |it: &str| v1::RegionReplicas { region: it.into(), voters: 1, read_replicas: 0 };
-    coracle_proto::layout::set(&mut world.records.map, vec![share("a"), share("b")]);
+    coracle_proto::layout::set(&mut world.records.map, 0, vec![share("a"), share("b")]);
     world.records.map.nodes[6].state = Decommissioning.into();
     world.observed.unreachable.extend((7..=11).map(|node| (node, world.start)));
     (7..=11).for_each(|node| _ = world.observed.scale.slots.remove(&node));
     assert_eq!(world.signal(1, 0), Ok(7), "b is down");
-    coracle_proto::layout::set(&mut world.records.map, vec![share("a"), share("c")]);
+    coracle_proto::layout::set(&mut world.records.map, 0, vec![share("a"), share("c")]);
     world.resize("a", 9).unwrap();
     assert_eq!(world.signal(1, 0), Ok(9), "b is replaced");
 }
