@@ -98,7 +98,7 @@ pub struct ShardMap {
     is_held: bool,
 }
 
-/// The generated `v1::Ring` has no floats, but lacks the derive because it contains a list.
+// The generated `v1::Ring` has no floats, and lacks the derive only because it contains a list.
 impl Eq for ShardMap {}
 
 impl ShardMap {
@@ -251,10 +251,11 @@ impl ShardMap {
         self.has_deltas
     }
 
-    /// Returns whether the cluster began closed, and has since been neither opened nor restored to.
-    /// Its missing keyspaces then count as closed, and only a restore creates them.
+    /// Returns whether the cluster began closed, and `default` has since been neither opened nor
+    /// restored to. Missing keyspaces then count as closed, and only a restore creates them.
     pub fn awaits_restore(&self) -> bool {
-        let mut live = self.keyspaces().filter(|it| it.id != SYSTEM_KEYSPACE && !it.is_deleted());
+        let own = self.default_ring().keyspaces();
+        let mut live = own.filter(|it| it.id != SYSTEM_KEYSPACE && !it.is_deleted());
         self.role() == v1::ClusterRole::Primary
             && live.next().is_some_and(|first| first.fence == FIRST_FENCE)
             && live.next().is_none()

@@ -35,6 +35,7 @@ pub(crate) mod leaders;
 pub(crate) mod standby;
 pub(crate) mod contents;
 pub(crate) mod counters;
+pub(crate) mod search;
 pub mod load;
 mod attempts;
 mod steal_time;

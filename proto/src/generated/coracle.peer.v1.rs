@@ -254,7 +254,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30"
+        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 31, 32"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -351,6 +351,14 @@ pub mod cluster_command {
         /// PartWritten.
         #[prost(message, tag = "30")]
         WritePart(super::WritePart),
+        /// Asks the receiver to call a bucket for the controller, from active version 6 on. The response
+        /// is a BucketAnswer.
+        #[prost(message, tag = "31")]
+        BucketCall(super::BucketCall),
+        /// Asks the receiver where a ring has changes, from active version 6 on. The response is a
+        /// ChangedArcs.
+        #[prost(message, tag = "32")]
+        FindChanges(super::FindChanges),
     }
 }
 /// A committed log entry that holds a sampled write.
@@ -400,6 +408,9 @@ pub struct BackupCall {
     /// When the sender received the request, in milliseconds since 1970; 0 if its clock is wrong.
     #[prost(uint64, tag = "9")]
     pub received_ms: u64,
+    /// With `cursor` and `renew_holds`: the id of the ring.
+    #[prost(uint64, tag = "15")]
+    pub ring: u64,
     #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11, 12, 13, 14")]
     pub kind: ::core::option::Option<backup_call::Kind>,
 }
@@ -639,6 +650,129 @@ pub struct PartWritten {
     #[prost(uint64, tag = "5")]
     pub quiet_upto: u64,
 }
+/// One message of a call to a bucket, which a node of a ring makes for a controller outside it. A
+/// large object or answer travels in chunks, one at a time.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BucketCall {
+    /// The backup's URL, which the receiver's `backup.allow` must cover.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// What to do.
+    #[prost(enumeration = "BucketVerb", tag = "2")]
+    pub verb: i32,
+    /// The object or folder below the URL.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Random, and the same in all messages of one call.
+    #[prost(uint64, tag = "4")]
+    pub transfer: u64,
+    /// The size of the object to put, or the largest size of the one to get.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    /// Bytes that earlier messages of the call have sent or fetched.
+    #[prost(uint64, tag = "6")]
+    pub offset: u64,
+    /// The next bytes of the object to put.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub chunk: ::prost::bytes::Bytes,
+}
+/// See BucketCall.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BucketAnswer {
+    /// The next bytes of the body.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub chunk: ::prost::bytes::Bytes,
+    /// The size of the whole body.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// Absent unless the bucket has failed.
+    #[prost(message, optional, tag = "3")]
+    pub failure: ::core::option::Option<BucketFailure>,
+}
+/// A bucket's error.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BucketFailure {
+    /// The object's URL.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    #[prost(oneof = "bucket_failure::Kind", tags = "2, 3, 4, 5, 6")]
+    pub kind: ::core::option::Option<bucket_failure::Kind>,
+}
+/// Nested message and enum types in `BucketFailure`.
+pub mod bucket_failure {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// The object does not exist.
+        #[prost(bool, tag = "2")]
+        Missing(bool),
+        /// Why the object is not what was written.
+        #[prost(string, tag = "3")]
+        Damaged(::prost::alloc::string::String),
+        /// Why the bucket refuses.
+        #[prost(string, tag = "4")]
+        Denied(::prost::alloc::string::String),
+        /// Why the bucket did not answer.
+        #[prost(string, tag = "5")]
+        Unavailable(::prost::alloc::string::String),
+        /// Why the call is invalid.
+        #[prost(string, tag = "6")]
+        Invalid(::prost::alloc::string::String),
+    }
+}
+/// The children of a folder.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BucketListing {
+    /// The names of its folders.
+    #[prost(string, repeated, tag = "1")]
+    pub folders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its objects.
+    #[prost(message, repeated, tag = "2")]
+    pub objects: ::prost::alloc::vec::Vec<ListedObject>,
+}
+/// An object in a BucketListing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedObject {
+    /// The last part of its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its size in bytes.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+}
+/// Asks which arcs of a ring have changes. The receiver polls the shards, so that the changed keys
+/// stay in the ring.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindChanges {
+    /// The ring's id.
+    #[prost(uint64, tag = "1")]
+    pub ring: u64,
+    /// The ids of the keyspaces.
+    #[prost(uint32, repeated, tag = "2")]
+    pub keyspaces: ::prost::alloc::vec::Vec<u32>,
+    /// Only changes above this version count.
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+}
+/// See FindChanges.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangedArcs {
+    /// The arcs, in the order of their positions.
+    #[prost(message, repeated, tag = "1")]
+    pub arcs: ::prost::alloc::vec::Vec<ChangedArc>,
+}
+/// An arc that may have changes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedArc {
+    /// First position.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The ids of the keyspaces that may have changes in it.
+    #[prost(uint32, repeated, tag = "3")]
+    pub keyspaces: ::prost::alloc::vec::Vec<u32>,
+}
 /// Record "backups" of the system keyspace.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupRecords {
@@ -755,7 +889,7 @@ pub struct ChainKeyspace {
 /// See BackupCall.cursor.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupCursor {
-    /// The lowest version above which a continuous backup needs the changes; 0 if none does.
+    /// The lowest version above which a continuous backup of the ring needs the changes; 0 if none does.
     #[prost(uint64, tag = "1")]
     pub version: u64,
 }
@@ -1114,6 +1248,9 @@ pub struct NodeReport {
     /// The replicas that cannot catch up for lack of disk space. Empty up to release 0.5.
     #[prost(message, repeated, tag = "21")]
     pub stuck: ::prost::alloc::vec::Vec<StuckReplica>,
+    /// Whether it measures over 20 ms to most nodes of its region. False without a layout.
+    #[prost(bool, tag = "22")]
+    pub far_from_region: bool,
 }
 /// A replica that needs a snapshot which does not fit beside its store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1490,6 +1627,22 @@ pub struct Operations {
     /// balancing. Needs active version 4.
     #[prost(bool, tag = "14")]
     pub sheds_voters: bool,
+    /// The shard counts of the rings other than `default`. Needs active version 6.
+    #[prost(message, repeated, tag = "15")]
+    pub ring_shards: ::prost::alloc::vec::Vec<RingShards>,
+}
+/// The number of shards that was asked for in one ring.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RingShards {
+    /// The ring's id.
+    #[prost(uint64, tag = "1")]
+    pub ring: u64,
+    /// As Operations.shards_asked, without its flag.
+    #[prost(uint64, tag = "2")]
+    pub requested: u64,
+    /// Whether the cluster chose the number, which then follows the nodes.
+    #[prost(bool, tag = "3")]
+    pub is_default: bool,
 }
 /// The managed size of one region. See coracle.v1.Scale.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1964,6 +2117,55 @@ impl UploadState {
             "UPLOAD_STATE_UPLOADING" => Some(Self::Uploading),
             "UPLOAD_STATE_DONE" => Some(Self::Done),
             "UPLOAD_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// What a BucketCall does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BucketVerb {
+    /// Invalid.
+    Unspecified = 0,
+    /// Adds a chunk to an object, which the receiver puts once it has all.
+    Put = 1,
+    /// Reads an object, which is the answer's body.
+    Get = 2,
+    /// Lists a folder. The answer's body is a BucketListing.
+    List = 3,
+    /// Looks up an object. The answer's body is a BucketListing, with that object if it exists.
+    Size = 4,
+    /// Deletes an object.
+    Delete = 5,
+    /// Asks for the next chunk of an answer's body.
+    Continue = 6,
+}
+impl BucketVerb {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "BUCKET_VERB_UNSPECIFIED",
+            Self::Put => "BUCKET_VERB_PUT",
+            Self::Get => "BUCKET_VERB_GET",
+            Self::List => "BUCKET_VERB_LIST",
+            Self::Size => "BUCKET_VERB_SIZE",
+            Self::Delete => "BUCKET_VERB_DELETE",
+            Self::Continue => "BUCKET_VERB_CONTINUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BUCKET_VERB_UNSPECIFIED" => Some(Self::Unspecified),
+            "BUCKET_VERB_PUT" => Some(Self::Put),
+            "BUCKET_VERB_GET" => Some(Self::Get),
+            "BUCKET_VERB_LIST" => Some(Self::List),
+            "BUCKET_VERB_SIZE" => Some(Self::Size),
+            "BUCKET_VERB_DELETE" => Some(Self::Delete),
+            "BUCKET_VERB_CONTINUE" => Some(Self::Continue),
             _ => None,
         }
     }

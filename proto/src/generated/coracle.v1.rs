@@ -883,6 +883,9 @@ pub struct StepRequest {
     /// Optional route check.
     #[prost(message, optional, tag = "3")]
     pub route: ::core::option::Option<Route>,
+    /// The id of the batch's ring. Its locks must end even if the map lacks the entity's keyspace.
+    #[prost(uint64, tag = "4")]
+    pub ring: u64,
 }
 /// See StepRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -993,8 +996,13 @@ pub struct PipelineError {
     pub retry_after_ms: u64,
 }
 /// See FeedService.Snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {
+    /// The names of the rings on whose shards the version is fixed. Empty means "default". In another
+    /// ring, a read at the version may lack writes that were acknowledged before the call.
+    #[prost(string, repeated, tag = "1")]
+    pub rings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// See FeedService.Snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotResponse {
@@ -1234,6 +1242,9 @@ pub struct PushRequest {
     /// Time until the task is due, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub delay_ms: u64,
+    /// Empty means "queues". The queues of another ring than "default" are in "queues-RING".
+    #[prost(string, tag = "5")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// See QueueService.Push.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1273,6 +1284,9 @@ pub struct TakeRequest {
     /// Longest wait between attempts, in milliseconds, up to a day. 0 means 30,000.
     #[prost(uint64, tag = "8")]
     pub backoff_max_ms: u64,
+    /// As in PushRequest.
+    #[prost(string, tag = "9")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// See QueueService.Take.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1321,6 +1335,9 @@ pub struct ExtendRequest {
     /// Time from now for which the task is hidden, in milliseconds. 0 means 30,000.
     #[prost(uint64, tag = "4")]
     pub lease_ms: u64,
+    /// As in PushRequest.
+    #[prost(string, tag = "5")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// See QueueService.Finish.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1334,6 +1351,9 @@ pub struct FinishRequest {
     /// From the take.
     #[prost(bytes = "bytes", tag = "3")]
     pub receipt: ::prost::bytes::Bytes,
+    /// As in PushRequest.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// See QueueService.Fail.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1350,6 +1370,9 @@ pub struct FailRequest {
     /// Time until the task is due again, in milliseconds. Absent means the backoff of the take.
     #[prost(uint64, optional, tag = "4")]
     pub delay_ms: ::core::option::Option<u64>,
+    /// As in PushRequest.
+    #[prost(string, tag = "5")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// The result of Extend, Finish and Fail.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1374,6 +1397,9 @@ pub struct WaitRequest {
     /// Optional: the wait also ends once a take with this id has a result.
     #[prost(message, optional, tag = "3")]
     pub take_id: ::core::option::Option<RequestId>,
+    /// As in PushRequest.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// See QueueService.Wait.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1676,7 +1702,8 @@ pub mod kv_service_client {
         }
         /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
         /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-        /// version 5, a batch whose keys share a shard is one write.
+        /// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
+        /// ring, or it fails with CROSS_RING.
         ///
         /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
         /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -1831,7 +1858,8 @@ pub mod kv_service_server {
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
         /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
         /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-        /// version 5, a batch whose keys share a shard is one write.
+        /// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
+        /// ring, or it fails with CROSS_RING.
         ///
         /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
         /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -5044,7 +5072,8 @@ pub mod import_service_client {
         ///
         /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
         /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
-        /// the file itself. It fails with OVERLOADED while four loads run on the node, and as Import does.
+        /// the file itself. Only a node of the keyspaces' ring loads. It fails with OVERLOADED while four
+        /// loads run on the node, and as Import does.
         pub async fn load(
             &mut self,
             request: impl tonic::IntoRequest<super::LoadRequest>,
@@ -5098,7 +5127,8 @@ pub mod import_service_server {
         ///
         /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
         /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
-        /// the file itself. It fails with OVERLOADED while four loads run on the node, and as Import does.
+        /// the file itself. Only a node of the keyspaces' ring loads. It fails with OVERLOADED while four
+        /// loads run on the node, and as Import does.
         async fn load(
             &self,
             request: tonic::Request<super::LoadRequest>,
@@ -5488,6 +5518,9 @@ pub struct ShardComparison {
     /// Whether every one of them was compared.
     #[prost(bool, tag = "8")]
     pub complete: bool,
+    /// The id of the shard's ring; 0 is `default`.
+    #[prost(uint64, tag = "9")]
+    pub ring: u64,
 }
 /// One replica in a ShardComparison.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6394,6 +6427,9 @@ pub struct ClusterOperation {
     /// What `message` tells of, while an operation other than a split or merge is blocked.
     #[prost(enumeration = "StallCause", tag = "17")]
     pub cause: i32,
+    /// The id of the ring that an automatic balancing moves; 0 is `default`, and 0 for other kinds.
+    #[prost(uint64, tag = "18")]
+    pub ring: u64,
 }
 /// See AdminService.SplitShard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10666,8 +10702,8 @@ pub struct BackupSettings {
     /// \[a-z0-9\_-\]{1,64}.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The bucket and prefix, under which the name is a folder. Every node's `backup.allow` must cover
-    /// it.
+    /// The bucket and prefix, under which the name is a folder. The `backup.allow` of every node in
+    /// the ring's voting regions must cover it.
     #[prost(string, tag = "2")]
     pub url: ::prost::alloc::string::String,
     /// Milliseconds from the start of one base to that of the next; 0 for a single base.
@@ -10686,7 +10722,7 @@ pub struct BackupSettings {
     /// Needs active version 4.
     #[prost(bool, tag = "7")]
     pub continuous: bool,
-    /// The name of the ring whose keyspaces it copies; empty means `default`.
+    /// The name of the ring whose keyspaces it copies; empty means `default`. It never changes.
     #[prost(string, tag = "8")]
     pub ring: ::prost::alloc::string::String,
 }
@@ -10830,6 +10866,17 @@ pub struct BeginRestoreRequest {
     /// Size of the records in the bucket, to estimate the disk space. 0 means bytes_all.
     #[prost(uint64, tag = "11")]
     pub stored_bytes: u64,
+    /// The name of the ring to fill; empty means `default`. Missing keyspaces are created in it, and
+    /// existing ones must be in it.
+    #[prost(string, tag = "12")]
+    pub ring: ::prost::alloc::string::String,
+    /// The regions that the backup names for its ring; empty if it names none. The request fails with
+    /// CONFLICT if the ring to fill has any other region.
+    #[prost(string, repeated, tag = "13")]
+    pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Restore even though the ring to fill has other regions.
+    #[prost(bool, tag = "14")]
+    pub accept_abroad: bool,
 }
 /// See BackupService.BeginRestore. Once it is sent, only requests with the fence change the
 /// keyspaces.
@@ -11847,6 +11894,10 @@ pub struct FollowStep {
     /// 0 to follow. A random number begins a promotion. Until that ends, only the same number passes.
     #[prost(uint64, tag = "4")]
     pub attempt: u64,
+    /// The ring that the backup names. Only a cluster with several rings names one, and such a cluster
+    /// has no standby, so any name is refused.
+    #[prost(string, tag = "5")]
+    pub ring: ::prost::alloc::string::String,
 }
 /// Creates, changes and deletes keyspaces to match the primary's. Returns once the nodes know them.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -12685,6 +12736,9 @@ pub struct ReplicaLoad {
     /// Keys written or deleted.
     #[prost(uint64, tag = "5")]
     pub writes: u64,
+    /// The id of its ring; 0 is `default`.
+    #[prost(uint64, tag = "6")]
+    pub ring: u64,
 }
 /// A shard's leader in a new term. Nodes look every 5 seconds, and so miss a shorter leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13433,6 +13487,9 @@ pub struct SurveyNodeResponse {
     /// stale. Empty without such a replica, and from release 0.3.0.
     #[prost(string, repeated, tag = "8")]
     pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The name of the ring of each of those backups. An empty or missing one means `default`.
+    #[prost(string, repeated, tag = "9")]
+    pub backup_rings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One intact replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13507,8 +13564,9 @@ pub struct RecoveryPlan {
     /// data shard is recovered, reads and watches of earlier versions get VERSION_GONE.
     #[prost(uint64, tag = "5")]
     pub time_ms: u64,
-    /// For each shard of the map that has no majority, the meta group included: one, or several whose
-    /// arcs follow each other and make up the shard's.
+    /// For each shard of `ring` that has no majority, and for the meta group if it has none: one, or
+    /// several whose arcs follow each other and make up the shard's. Together with the meta group, a
+    /// plan also rebuilds the shards of other rings whose split or merge would never end.
     #[prost(message, repeated, tag = "6")]
     pub survivors: ::prost::alloc::vec::Vec<Survivor>,
     /// The lowest surveyed clock of the data shards' survivors. See Losses.kept_upto.
@@ -13517,6 +13575,9 @@ pub struct RecoveryPlan {
     /// Higher than that of every unfinished plan, which this one then replaces; at most 100.
     #[prost(uint32, tag = "8")]
     pub generation: u32,
+    /// The id of the ring to recover; 0 is `default`. Other rings may stay without a majority.
+    #[prost(uint64, tag = "9")]
+    pub ring: u64,
 }
 /// The replica from which a group is rebuilt: that with the highest last_term, then last_index. A
 /// data shard gets a new id; the meta group keeps 0.
@@ -13525,11 +13586,11 @@ pub struct Survivor {
     /// The shard in RecoveryPlan.map.
     #[prost(uint64, tag = "1")]
     pub shard: u64,
-    /// The replica's node.
+    /// The replica's node. For a data shard, it is one of its ring's.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The replica, which may belong to another shard whose arc covers this one. With 0, the group
-    /// begins empty on that node.
+    /// The replica, which may belong to another shard of the ring whose arc covers this one. With 0,
+    /// the group begins empty on that node.
     #[prost(uint64, tag = "3")]
     pub replica: u64,
     /// The start of the new group's arc. If it and the end are 0, that is the shard's arc.
@@ -13647,7 +13708,8 @@ pub mod recovery_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
-    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum. In a cluster
+    /// with several rings, it also needs the header `coracle-rings`.
     ///
     /// A recovery takes these steps:
     ///
@@ -13828,7 +13890,8 @@ pub mod recovery_service_server {
         >;
     }
     /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
-    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum. In a cluster
+    /// with several rings, it also needs the header `coracle-rings`.
     ///
     /// A recovery takes these steps:
     ///

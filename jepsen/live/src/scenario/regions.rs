@@ -5,8 +5,10 @@
 //! Beside it run the workloads of watches, cached reads, transactions and locks. The commands and
 //! the released clients reach all nodes without a delay.
 
+mod continents;
 mod extras;
 mod latency;
+mod rings;
 mod upgrade;
 
 use std::path::PathBuf;
@@ -39,9 +41,12 @@ pub struct Options {
     /// Round trip between any two regions
     #[arg(long, value_name = "MS", default_value_t = 250, value_parser = clap::value_parser!(u64).range(10..=400))]
     pub round_trip_ms: u64,
-    /// Three voters on four nodes, instead of five on six
+    /// Three voters on four nodes, instead of five on six. With --rings, fewer kills and a short cut
     #[arg(long)]
     pub quick: bool,
+    /// Test a ring on each of two continents instead, with TLS
+    #[arg(long)]
+    pub rings: bool,
     /// Binary of a release whose client must work too; repeatable. The last is also upgraded
     #[arg(long, value_name = "FILE")]
     pub old: Vec<PathBuf>,
@@ -61,6 +66,9 @@ pub fn run(options: &Options) -> Result<bool, String> {
         println!("no released client is tested: pass --old FILE");
     }
     let round_trip = Duration::from_millis(options.round_trip_ms);
+    if options.rings {
+        return rings::run(options, &old, round_trip);
+    }
     let voters = if options.quick { 3 } else { 5 };
     let (program, dir) = (&options.program, options.dir.as_deref());
     let passed = in_directory("regions", program.clone(), dir, async |operator| {
@@ -186,8 +194,8 @@ async fn set_home(testbed: &Testbed<Links>, order: [&str; 3]) -> Result<(), Stri
 }
 
 /// Writes, reads and scans with the command line of each release, which uses its client library.
-async fn use_old_clients(
-    testbed: &Testbed<Links>,
+async fn use_old_clients<Extras>(
+    testbed: &Testbed<Extras>,
     old: &[PathBuf],
     value: &str,
 ) -> Result<(), String> {

@@ -11,7 +11,6 @@ mod migration;
 mod rotation;
 mod restart;
 mod limits;
-mod search;
 mod forgetting;
 
 use std::path::PathBuf;

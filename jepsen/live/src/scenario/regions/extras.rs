@@ -36,11 +36,11 @@ pub(super) struct Links {
 }
 
 /// The network as a client in one region sees it.
-struct RegionNet {
-    distances: Distances,
-    region: &'static str,
+pub(super) struct RegionNet {
+    pub(super) distances: Distances,
+    pub(super) region: &'static str,
     /// The nodes' regions by client address.
-    regions: BTreeMap<String, &'static str>,
+    pub(super) regions: BTreeMap<String, &'static str>,
 }
 
 impl ClientNet for RegionNet {
@@ -65,7 +65,7 @@ pub(super) fn region_of(at: usize) -> &'static str {
 
 /// Returns the nodes' `--round-trip`. It allows for a busy machine, on which `init` would
 /// otherwise measure a longer one, and fail.
-fn setting(round_trip: Duration) -> Duration {
+pub(super) fn setting(round_trip: Duration) -> Duration {
     SETTING_MAX.min(round_trip + SETTING_MARGIN)
 }
 

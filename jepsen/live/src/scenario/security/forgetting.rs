@@ -15,8 +15,8 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::extras::{Extras, FORGET_AFTER, NODES};
-use super::search::{Found, MarkedValues};
 use crate::testbed::Testbed;
+use crate::testbed::search::{Found, MarkedValues};
 
 const KEYSPACE: &str = "forgetting";
 /// History retention of the keyspace.

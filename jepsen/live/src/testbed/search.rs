@@ -21,10 +21,10 @@ const VALUE_BYTES: usize = 32 * PIECE_BYTES;
 const BLOCK_BYTES: usize = 4_096;
 
 /// For each value that was found, by its number: a file that contains it.
-pub(super) type Found = BTreeMap<usize, PathBuf>;
+pub(crate) type Found = BTreeMap<usize, PathBuf>;
 
 /// A numbered set of marked values.
-pub(super) struct MarkedValues {
+pub(crate) struct MarkedValues {
     values: Vec<Bytes>,
     /// The number of the value that each piece belongs to.
     pieces: HashMap<Vec<u8>, usize>,
@@ -32,7 +32,7 @@ pub(super) struct MarkedValues {
 
 impl MarkedValues {
     /// Creates `count` values.
-    pub(super) fn new(count: usize, seed: u64) -> MarkedValues {
+    pub(crate) fn new(count: usize, seed: u64) -> MarkedValues {
         let mut all = noise(seed, count * VALUE_BYTES).to_vec();
         all.iter_mut().step_by(PIECE_BYTES).for_each(|byte| *byte = MARK);
         let pieces = all.chunks(PIECE_BYTES).enumerate();
@@ -42,13 +42,13 @@ impl MarkedValues {
     }
 
     /// Returns a value.
-    pub(super) fn get(&self, number: usize) -> Bytes {
+    pub(crate) fn get(&self, number: usize) -> Bytes {
         self.values[number].clone()
     }
 
     /// Searches all files under `dir`. Fails with `NotFound` if one is removed meanwhile, since its
     /// content may have moved to a file that the search has missed. Blocks.
-    pub(super) fn search(&self, dir: &Path) -> io::Result<Found> {
+    pub(crate) fn search(&self, dir: &Path) -> io::Result<Found> {
         let mut found = Found::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
