@@ -86,7 +86,7 @@ impl Relay {
             let command = Kind::FindChanges(find.clone());
             self.nodes.ask::<peer::ChangedArcs>(node, command, FIND_TIMEOUT).boxed()
         };
-        let found = self.on_some_node(ring, ask).await?;
+        let found = self.on_some_node(ring, TRIES_MAX, ask).await?;
         let mut arcs = Vec::new();
         for peer::ChangedArc { start, end, keyspaces } in found.arcs {
             arcs.extend(keyspaces.into_iter().map(|keyspace| KeyspaceArc { keyspace, start, end }));
@@ -94,15 +94,16 @@ impl Relay {
         Ok(arcs)
     }
 
-    /// Runs `call` on the nodes of a ring until it succeeds. The error has the last one's cause.
+    /// Runs `call` on up to `tries` nodes of a ring until it succeeds. The error has the last cause.
     async fn on_some_node<'a, T>(
         &self,
         ring: &str,
+        tries: usize,
         call: impl Fn(NodeId) -> BoxFuture<'a, Result<T, String>>,
     ) -> Result<T, String> {
         let (name, nodes) = self.candidates(ring)?;
         let mut why = format!("the controller reaches no node of ring {name}: coracle doctor");
-        for node in nodes.into_iter().take(TRIES_MAX) {
+        for node in nodes.into_iter().take(tries) {
             let attempt = Try { relay: self, node: Some(node) };
             match call(node).await {
                 Ok(answer) => {
@@ -165,7 +166,9 @@ impl RelayedBucket {
             ..Default::default()
         };
         let exchange = |node| self.exchange(node, call.clone(), object.clone()).boxed();
-        let answer = self.relay.on_some_node(&self.ring, exchange).await;
+        // The next node may lack the mount, and would write to its own disk. Callers check first.
+        let tries = if verb == BucketVerb::Put && self.url.is_folder() { 1 } else { TRIES_MAX };
+        let answer = self.relay.on_some_node(&self.ring, tries, exchange).await;
         answer.unwrap_or_else(|why| Err(Error::Unavailable { object: self.url.object(name), why }))
     }
 

@@ -102,7 +102,7 @@ impl Env {
         if !self.parts.allow.iter().any(|allowed| allowed.covers(&url)) {
             return Err(format!(
                 "backup.allow of n{} does not cover {url}: add this URL or one above it on every \
-                 node, and restart them",
+                 node that writes this backup, and restart them",
                 self.parts.node
             ));
         }

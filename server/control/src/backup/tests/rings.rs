@@ -163,6 +163,16 @@ async fn the_relay_moves_large_objects_keeps_errors_and_tries_another_node() {
 }
 
 #[tokio::test]
+async fn a_put_to_a_folder_reaches_another_node_only_when_the_caller_repeats_it() {
+    let (controller, nodes) = start_rings().await;
+    let bucket = controller.backup.open_url("us", "/mnt/us/main").unwrap();
+    nodes.refuses_relay.store(2, SeqCst);
+    let error = bucket.put("delta", Bytes::new()).await.unwrap_err();
+    assert!(error.to_string().contains("through n2"), "{error}");
+    bucket.put("delta", Bytes::new()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_node_relays_only_within_its_allowed_urls() {
     let (controller, _nodes) = start_rings().await;
     let (url, verb) = (US_URL.to_owned(), peer::BucketVerb::List.into());
