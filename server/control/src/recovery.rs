@@ -177,8 +177,14 @@ impl Plan {
     }
 
     /// Returns the versions between which a ring's writes may be lost. It is `None` if neither
-    /// they nor the records of the ring's backups are affected.
+    /// they nor the records of the ring's backups are affected, or if the ring stays down.
     fn loss(&self, ring: u64) -> Option<Loss> {
+        // Its backups stand still. Only its own recovery knows the loss, and a marker is final.
+        let is_down =
+            |it: &v1::Shard| !self.replaces(it.id) && !may_have_majority(it, &self.proto.lost);
+        if rings::shards(&self.map, ring).any(is_down) {
+            return None;
+        }
         let lost_before = self.lost_before();
         if self.new_data_shards().any(|it| it.ring == ring) {
             return Some(Loss { kept_upto: self.proto.kept_upto, lost_before });
@@ -603,6 +609,13 @@ mod tests {
         assert_eq!(map.losses.unwrap().nodes, [7, 8]);
         assert_eq!(map.keyspaces.iter().map(|it| it.revision).collect::<Vec<_>>(), [0, 1]);
         assert!(plan.loss(rings::DEFAULT).is_none() && plan.loss(US).is_some());
+    }
+
+    #[test]
+    fn ring_that_stays_down_keeps_its_series_until_its_own_recovery() {
+        let plan = |lost| ring_plan((two_rings(), 0), lost, &[(0, 1, 1), (1, 1, 11)]).unwrap();
+        assert!(plan(&[2, 3]).loss(US).is_some_and(|it| it.kept_upto == it.lost_before));
+        assert_eq!(plan(&[2, 3, 7, 8]).loss(US), None);
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub(super) fn choose(
     }
     check_lost(survey, ring, lost)?;
     let policies = reports().filter_map(|report| report.policy.as_ref());
-    let survivors = survivors(survey, ring, unfinished.is_some())?;
+    let survivors = survivors(survey, ring, unfinished)?;
     // Its recorded position would still claim the lost imports, and a promotion would trust that.
     if !survivors.is_empty() && survey.map.role() == v1::ClusterRole::Standby {
         return Err(refusal("this cluster is a standby, which could lack keys unnoticed").next(
@@ -145,7 +145,7 @@ fn check_lost(survey: &Survey, ring: u64, lost: &BTreeSet<u64>) -> Result<(), Fa
 fn survivors(
     survey: &Survey,
     ring: u64,
-    replaces_plan: bool,
+    unfinished: Option<&v1::RecoveryPlan>,
 ) -> Result<Vec<v1::Survivor>, Failure> {
     let (map, all) = (&survey.map, candidates(survey));
     let unsettled: Vec<&v1::SurveyedReplica> =
@@ -156,6 +156,8 @@ fn survivors(
         let is_meta_lost = survivors.iter().any(|it: &v1::Survivor| it.shard == 0);
         let is_included = shard.id == 0
             || shard.ring == ring
+            // That plan has stopped the old replicas, and this one would remove them.
+            || unfinished.is_some_and(|plan| rebuilds_part_of(plan, shard))
             || (is_meta_lost && unsettled.iter().any(|it| overlaps(shard, it)));
         if !is_included {
             continue;
@@ -164,7 +166,7 @@ fn survivors(
         // The meta group keeps its id, also if an unfinished plan has formed and not recorded it.
         let is_unrecorded = |it: &v1::SurveyedReplica| {
             let is_listed = shard.replicas.iter().any(|listed| listed.id == it.replica);
-            replaces_plan && it.voter_nodes.len() == 1 && !is_listed
+            unfinished.is_some() && it.voter_nodes.len() == 1 && !is_listed
         };
         let is_orphaned = |it| is_meta_lost && is_reshaping(shard, it) && needs_all(survey, it);
         if newest.is_some_and(|it| it.keeps_majority && !is_unrecorded(it) && !is_orphaned(it)) {
@@ -275,6 +277,17 @@ fn overlaps(shard: &v1::Shard, replica: &v1::SurveyedReplica) -> bool {
     replica.ring == shard.ring
         && replica.start <= shard.end.wrapping_sub(1)
         && shard.start <= replica.end.wrapping_sub(1)
+}
+
+/// Returns whether a plan rebuilds some of a shard's positions. The shard may be one of its results.
+fn rebuilds_part_of(plan: &v1::RecoveryPlan, shard: &v1::Shard) -> bool {
+    let Some(map) = &plan.map else { return false };
+    plan.survivors.iter().any(|it| {
+        it.shard != 0
+            && it.start <= shard.end.wrapping_sub(1)
+            && shard.start <= it.end.wrapping_sub(1)
+            && rings::of_shard(map, it.shard) == shard.ring
+    })
 }
 
 fn is_reshaping(shard: &v1::Shard, replica: &v1::SurveyedReplica) -> bool {

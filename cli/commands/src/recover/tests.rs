@@ -517,6 +517,21 @@ fn another_rings_shard_is_rebuilt_only_if_the_lost_meta_group_would_never_end_it
 }
 
 #[test]
+fn a_later_plan_rebuilds_the_other_rings_shard_that_the_unfinished_one_has_stopped() {
+    let map = two_rings(&[1, 4, 5], &[1, 4, 5]);
+    let survivors = vec![v1::Survivor { shard: US, node: 5, replica: 35, start: 0, end: 0 }];
+    let mut reports = reports();
+    reports[0].replicas.push(american(1, false));
+    reports[0].unfinished = Some(v1::RecoveryPlan {
+        lost: vec![4],
+        map: Some(map.clone()),
+        survivors,
+        ..Default::default()
+    });
+    assert_eq!(chosen_in(&survey_of(&map, reports), rings::DEFAULT), [(2, 1, 21), (US, 1, 31)]);
+}
+
+#[test]
 fn only_the_rings_own_backups_are_compared() {
     let mut reports = reports();
     reports[0].backups = ["eu", "us", "old"].map(str::to_owned).to_vec();
