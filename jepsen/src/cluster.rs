@@ -144,6 +144,8 @@ pub struct SimCluster {
     power_losses: RefCell<BTreeMap<usize, Instant>>,
     /// Whether each boot draws its own Raft timeouts.
     mixes_timeouts: Cell<bool>,
+    /// Whether any machine gets a storage key.
+    encrypts: Cell<bool>,
     trace: Trace,
     seed: u64,
     machines: Vec<RefCell<MachineState>>,
@@ -198,6 +200,7 @@ impl SimCluster {
             exact_clock: SimClock::new(0, 0),
             power_losses,
             mixes_timeouts,
+            encrypts: Cell::new(true),
             trace,
             machines,
             seed,
@@ -213,6 +216,14 @@ impl SimCluster {
         let machine = MachineState { clock, ..MachineState::new(at, &self.settings, &mut rng) };
         self.machines.push(RefCell::new(machine));
         at
+    }
+
+    /// Gives a new machine the region, the settings and the bucket of another.
+    pub fn configure_like(&self, at: usize, model: usize) {
+        let (mut machine, model) = (self.machines[at].borrow_mut(), self.machines[model].borrow());
+        machine.settings = model.settings.clone();
+        machine.bucket_access.only = model.bucket_access.only;
+        self.net.place_beside(&machine.name, &model.name);
     }
 
     /// Returns the number of machines, without those that were added.
@@ -238,6 +249,12 @@ impl SimCluster {
     /// Makes the buckets deny or allow the puts of one machine.
     pub fn deny_puts(&self, at: usize, denied: bool) {
         self.machines[at].borrow().bucket_access.deny_puts(denied);
+    }
+
+    /// Lets a machine use only one bucket from its next boot on, by its settings and its rights.
+    pub fn confine_to_bucket(&self, at: usize, url: &'static str) {
+        self.set(at, "backup.allow", url.to_owned());
+        self.machines[at].borrow_mut().bucket_access.only = url;
     }
 
     /// Ends the slowness of all links, logs, stores and processors.

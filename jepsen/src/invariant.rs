@@ -24,6 +24,7 @@ pub mod replicas_agree;
 mod vote_embargo;
 mod terms_rise_with_the_log;
 pub mod reads;
+pub mod stores_keep_to_their_ring;
 
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::raft_status::{GroupStatus, RaftRole};

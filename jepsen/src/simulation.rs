@@ -14,8 +14,8 @@
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
 //! One with `--regions` has its own faults and checks, in `regions`.
-//! So has one with `--scaling`, in `scaling`, one with `--claims`, in `claims`, and one with
-//! `--disaster composed`. Every disaster ends with the epilogue.
+//! So has one with `--scaling`, in `scaling`, one with `--claims`, in `claims`, one with `--rings`,
+//! in `rings`, and one with `--disaster composed`. Every disaster ends with the epilogue.
 
 mod params;
 mod draw;
@@ -29,6 +29,7 @@ mod final_checks;
 mod regions;
 mod scaling;
 mod claims;
+mod rings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ use crate::progress::{self, PATIENCE};
 pub use claims::{CIRCUMSTANCES, CLAIMS};
 pub use params::{FeedWorkload, Options, RunParams, Scaling, TransactionWorkload};
 pub use regions::{EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST};
+pub(crate) use rings::{RARE_RING_EVENTS, RING_EVENTS};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
@@ -146,6 +148,10 @@ impl Run {
         }
         if self.options.params.claims {
             claims::execute(&mut self).await;
+            return self.report();
+        }
+        if self.options.params.rings {
+            rings::execute(&mut self).await;
             return self.report();
         }
         match self.options.params.disaster {

@@ -2,7 +2,8 @@
 //! do after a mishap must still work. The cluster creates a keyspace, splits a shard, merges it,
 //! takes in a node, makes a backup and restarts a node. `coracle doctor` must then find nothing.
 //!
-//! Real and simulated clusters differ only in their [`Site`].
+//! Real and simulated clusters differ only in their [`Site`]. Of several rings, the steps use the
+//! one that [`ring::scope`] names.
 
 use std::time::Duration;
 
@@ -11,11 +12,13 @@ use coracle_client::admin::{
 };
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Admin, Client, ClusterMap, Error, NodeId, ShardId};
+use coracle_proto::layout::DEFAULT_RING;
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use crate::ledger::contents;
+use crate::ring;
 
 /// The name of the keyspace, of the backup, and of its folder.
 pub const NAME: &str = "epilogue";
@@ -125,7 +128,8 @@ async fn create_keyspace(client: &Client) -> Result<(), String> {
     let admin = client.admin();
     // The balancer could merge the halves of the split by itself.
     set_balancer(&admin, false).await?;
-    eventually(async || admin.create_keyspace(NewKeyspace::new(NAME)).await.map_err(text)).await?;
+    eventually(async || ring::create_keyspace(client, NewKeyspace::new(NAME)).await.map_err(text))
+        .await?;
     let keyspace = client.keyspace(NAME);
     let put = async |key: usize| keyspace.put(key.to_string(), key.to_string()).await;
     eventually(async || try_join_all((0..KEYS).map(&put)).await.map(drop).map_err(text)).await
@@ -184,7 +188,7 @@ async fn take_in_nodes(site: &mut impl Site, admin: &Admin) -> Result<(), String
 /// Begins to move a voter to a node, unless a repair has given it a voter or a read replica. The
 /// balancer would leave a small cluster as it is.
 async fn begin_move_to(admin: &Admin, to: NodeId) -> Result<Option<ClusterOperation>, String> {
-    let map = admin.map().await.map_err(text)?;
+    let map = map_of_ring(admin).await?;
     if shards(&map).flat_map(|shard| &shard.replicas).any(|it| it.node == to && !it.joining) {
         return Ok(None);
     }
@@ -203,7 +207,8 @@ fn emptiest_zone(map: &ClusterMap) -> String {
 }
 
 async fn back_up(admin: &Admin, bucket: &str) -> Result<(), String> {
-    let (backups, settings) = (admin.backups(), BackupSettings::new(NAME, bucket));
+    let (backups, mut settings) = (admin.backups(), BackupSettings::new(NAME, bucket));
+    settings.ring = ring::other().unwrap_or_default().to_owned();
     eventually(async || backups.create(&settings).await.map_err(text)).await?;
     eventually(async || {
         let all = backups.list().await.map_err(text)?;
@@ -258,7 +263,22 @@ async fn wait_for_map<T>(
     admin: &Admin,
     read: impl Fn(&ClusterMap) -> Result<T, String>,
 ) -> Result<T, String> {
-    eventually(async || read(&admin.map().await.map_err(text)?)).await
+    eventually(async || read(&map_of_ring(admin).await?)).await
+}
+
+/// Returns the map with only the shards, the nodes and the number of voters of the ring.
+async fn map_of_ring(admin: &Admin) -> Result<ClusterMap, String> {
+    let mut map = admin.map().await.map_err(text)?;
+    // Each ring has one shard that begins at 0.
+    if shards(&map).filter(|shard| shard.start == 0).count() > 1 {
+        let (name, all) =
+            (ring::other().unwrap_or(DEFAULT_RING), admin.rings().await.map_err(text)?);
+        let own = all.iter().find(|it| it.name == name).ok_or("the map lacks the ring")?;
+        map.shards.retain(|shard| own.shards.contains(&shard.id));
+        map.nodes.retain(|node| own.nodes.contains(&node.id));
+        map.voters_wanted = own.regions.iter().map(|region| region.voters as usize).sum();
+    }
+    Ok(map)
 }
 
 /// Repeats an attempt until it succeeds. After [`TIMEOUT`], fails with its last error.

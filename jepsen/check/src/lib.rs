@@ -11,5 +11,6 @@ pub mod replay;
 pub mod export;
 pub mod agreement;
 pub mod situation;
+pub mod ring;
 pub mod workload;
 pub mod epilogue;

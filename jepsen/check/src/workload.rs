@@ -33,6 +33,7 @@ use tokio::sync::watch;
 
 use crate::checker::Violation;
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// The state of one workload client.
 pub struct Actor {
@@ -101,7 +102,7 @@ pub trait Workload: 'static {
     /// Creates what the workload needs in the cluster; by default its keyspace.
     fn set_up(client: Client) -> impl Future<Output = Result<(), Error>> + Send {
         let keyspace = Self::keyspace();
-        async move { client.admin().create_keyspace(keyspace).await.map(drop) }
+        async move { ring::create_keyspace(&client, keyspace).await }
     }
 
     /// Adds the workload's options to one of its clients.

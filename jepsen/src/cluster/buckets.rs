@@ -1,4 +1,5 @@
-//! Lets the shared buckets deny the puts of one machine, as after its credentials have changed.
+//! Lets the shared buckets deny the puts of one machine, as after its credentials have changed, or
+//! all but one bucket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +12,8 @@ use futures_util::future::BoxFuture;
 #[derive(Clone, Default)]
 pub(super) struct BucketAccess {
     denies_puts: Arc<AtomicBool>,
+    /// The beginning of every URL that the machine may open.
+    pub(super) only: &'static str,
 }
 
 /// All buckets or one, as a machine sees them.
@@ -33,6 +36,10 @@ impl BucketAccess {
 
 impl Buckets for Guarded<dyn Buckets> {
     fn open(&self, url: &BucketUrl) -> Result<Arc<dyn Bucket>, Error> {
+        let object = url.to_string();
+        if !object.starts_with(self.access.only) {
+            return Err(Error::Denied { object, why: "this machine may not use it".to_owned() });
+        }
         Ok(Arc::new(Guarded { inner: self.inner.open(url)?, access: self.access.clone() }))
     }
 }

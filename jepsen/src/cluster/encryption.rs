@@ -9,6 +9,11 @@ use coracle_storage_env::Fs;
 use super::SimCluster;
 
 impl SimCluster {
+    /// Leaves new data directories unencrypted, so that a run can search them.
+    pub fn keep_plain(&self) {
+        self.encrypts.set(false);
+    }
+
     /// Reads the keys of a machine's data directory. All machines have the same storage key, and a
     /// disk that moves between them stays as it was created.
     pub fn encryption(&self, at: usize) -> Result<Encryption, String> {
@@ -17,7 +22,7 @@ impl SimCluster {
         let half = (self.len() + (draw("rounding") % 2) as usize) / 2;
         let is_chosen = (0..self.len()).filter(|other| rank(*other) < rank(at)).count() < half;
         let (files, dir) = (self.files(at), Path::new("/data"));
-        let has_key = is_chosen || files.exists(&dir.join(ENCRYPTION));
+        let has_key = is_chosen && self.encrypts.get() || files.exists(&dir.join(ENCRYPTION));
         let key = has_key.then(|| StorageKey::new([7; 32]));
         let boots = self.machines[at].borrow().boots;
         let entropy = Entropy::predictable_for_tests(draw(&format!("salts {at} {boots}")));

@@ -276,6 +276,7 @@ impl SimNet {
         state.stats.half_open += u64::from(is_off);
         let slowdown = state.slowdowns.get(outbound).copied().unwrap_or(1);
         let bytes = state.limits.get(outbound).map_or(data.len(), |link| link.accepts(data.len()));
+        state.regions.inspect(outbound, &data[..bytes]);
         let (pushed, woken) =
             connection.push(side, &data[..bytes], slowdown, is_reachable, is_off, context);
         if let (Push::Accepted(bytes), Some(wire)) = (&pushed, &mut connection.wire) {

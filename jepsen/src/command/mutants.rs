@@ -39,8 +39,8 @@
 //! `sim --mixed-timeouts`. Those of backups, recoveries and promotions need `sim --disaster`, and
 //! those of transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also
 //! detects `trusts-own-lease`. `staleness-from-response` errs by the delay of an answer, so it needs
-//! late answers. Those of `status` and the strict probe need `sim --claims`. `RunKind` gives each
-//! mutant the runs that it needs.
+//! late answers. Those of `status` and the strict probe need `sim --claims`, and those of rings
+//! `sim --rings`. `RunKind` gives each mutant the runs that it needs.
 //!
 //! `retry-takes-new-version` needs a load that fails after a later one with the same key has begun,
 //! and `drops-expired-change` a key whose last change has expired. The restore at the end of
@@ -125,6 +125,7 @@ struct RunKind {
     regions: bool,
     scaling: Option<Scaling>,
     claims: bool,
+    rings: bool,
     mixed_timeouts: bool,
 }
 
@@ -157,6 +158,12 @@ impl RunKind {
                 RunKind { disaster: Some(Disaster::Composed), ..ordinary }
             }
             Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
+            Mutant::ServesOtherRing
+            | Mutant::AdmitsCrossRing
+            | Mutant::InlinesForeignDelta
+            | Mutant::AuditsForeignKey
+            | Mutant::RecoversAcrossRings
+            | Mutant::PlansByDefaultLayout => RunKind { rings: true, ..ordinary },
             Mutant::WantedEarly => RunKind { scaling: Some(Scaling::Nodes), ..ordinary },
             Mutant::CountsCutVoters | Mutant::ProbeIgnoresLinks => {
                 RunKind { claims: true, ..ordinary }
@@ -262,8 +269,8 @@ fn sweep(cmd: &Mutants, seeds: u64, mutant: Option<Mutant>, kind: RunKind) -> Sw
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
     let transactions = kind.transactions.map(Some);
-    let RunKind { regions, scaling, claims, .. } = kind;
-    let ordinary = RunParams { regions, scaling, claims, ..ordinary };
+    let RunKind { regions, scaling, claims, rings, .. } = kind;
+    let ordinary = RunParams { regions, scaling, claims, rings, ..ordinary };
     let params =
         RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Sweep { from, seeds, jobs, until_failure: mutant.is_some(), params }

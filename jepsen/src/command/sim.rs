@@ -162,8 +162,8 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     let is_control = is_control(&sim.params);
     // These runs have a fixed size.
     let is_composed = sim.params.disaster == Some(Disaster::Composed);
-    let RunParams { regions, claims, scaling, .. } = sim.params;
-    let can_shrink = !(regions || claims || scaling.is_some() || is_composed);
+    let RunParams { regions, claims, rings, scaling, .. } = sim.params;
+    let can_shrink = !(regions || claims || rings || scaling.is_some() || is_composed);
     if let Some(failed) = failed.filter(|_| can_shrink && !is_control) {
         minimize_failure(&sim.params, failed, SWEEP_SHRINK_MAX);
     }

@@ -17,18 +17,31 @@ struct Ended<'a> {
     cluster: &'a mut SimCluster,
     seed: u64,
     trace: &'a Trace,
+    /// The machine that new ones resemble, if the nodes differ.
+    model: Option<usize>,
 }
 
 /// Runs the epilogue on the machines that run, which must all belong to one cluster.
 pub(crate) async fn run(cluster: &mut SimCluster, seed: u64, trace: &Trace) -> Result<(), String> {
+    run_beside(cluster, seed, trace, None, "s3://simulated").await
+}
+
+/// Like [`run`], where new machines resemble `model`, and the backup goes to `bucket`.
+pub(crate) async fn run_beside(
+    cluster: &mut SimCluster,
+    seed: u64,
+    trace: &Trace,
+    model: Option<usize>,
+    bucket: &str,
+) -> Result<(), String> {
     if !epilogue::is_wanted() {
         return Ok(());
     }
-    let mut site = Ended { cluster, seed, trace };
+    let mut site = Ended { cluster, seed, trace, model };
     let seeds = site.addresses(SimCluster::client_address);
     let builder = site.cluster.client_of(epilogue::NAME, seeds);
     let client = builder.connect_lazy().map_err(text)?;
-    let bucket = format!("s3://simulated/{}", epilogue::NAME);
+    let bucket = format!("{bucket}/{}", epilogue::NAME);
     Box::pin(epilogue::run(&mut site, &client, &bucket)).await
 }
 
@@ -49,6 +62,9 @@ impl Site for Ended<'_> {
 
     async fn start_node(&mut self, zone: &str) -> Result<String, String> {
         let at = self.cluster.add_machine();
+        if let Some(model) = self.model {
+            self.cluster.configure_like(at, model);
+        }
         self.cluster.set(at, "cluster.join", self.addresses(SimCluster::peer_address).join(","));
         self.cluster.set(at, "node.zone", zone.to_owned());
         self.cluster.boot(at).await.map(|()| self.cluster.client_address(at))

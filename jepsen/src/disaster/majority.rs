@@ -133,7 +133,8 @@ async fn recover(
 
 /// Draws two of the three voters of a group, in half of the seeds those of the meta group.
 fn draw_lost(map: &ShardMap, rng: &mut SeededRng) -> Result<Vec<u64>, String> {
-    let shard = &map.shards()[rng.below(map.shards().len() as u64) as usize];
+    let shard =
+        &map.default_ring().shards()[rng.below(map.default_ring().shards().len() as u64) as usize];
     let group = if rng.one_in(2) { map.meta() } else { shard };
     let mut nodes: Vec<u64> = group.voters().map(|voter| voter.node.0).collect();
     if nodes.len() < 3 {
@@ -186,6 +187,7 @@ async fn plan(
         survivors: survivors.collect(),
         kept_upto,
         generation: 0,
+        ring: 0,
     })
 }
 

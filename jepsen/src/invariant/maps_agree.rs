@@ -19,7 +19,8 @@ impl MapsAgree {
     pub(super) fn sample(&mut self, node: usize, boot: u64, map: &ShardMap) -> Option<String> {
         let epoch = map.epoch().0;
         // Leaders are only hints and differ between nodes.
-        let arcs: Vec<_> = map.shards().iter().map(|one| (one.id, one.arc, one.epoch)).collect();
+        let arcs: Vec<_> =
+            map.data_shards().iter().map(|one| (one.id, one.ring, one.arc, one.epoch)).collect();
         let current = format!("{arcs:?}");
         let before = self.epochs.insert((node, boot), epoch).unwrap_or(0);
         if epoch < before {

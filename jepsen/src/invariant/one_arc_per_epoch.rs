@@ -1,14 +1,17 @@
-//! Checks that all replicas of a shard report the same arc for the same epoch.
+//! Checks that all replicas of a shard report the same ring and arc for the same epoch.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Sample};
 
+/// A ring, and an arc of it.
+type Place = (u64, Option<(u64, u64)>);
+
 /// The first arc observed for each epoch.
 #[derive(Default)]
 pub(super) struct OneArcPerEpoch {
     /// By shard and epoch.
-    arcs: BTreeMap<(u64, u64), Option<(u64, u64)>>,
+    arcs: BTreeMap<(u64, u64), Place>,
 }
 
 impl Invariant for OneArcPerEpoch {
@@ -24,10 +27,11 @@ impl Invariant for OneArcPerEpoch {
                 sample.replica, descriptor.shard
             ));
         }
-        let first = *self.arcs.entry((sample.shard, descriptor.epoch)).or_insert(descriptor.arc);
-        (first != descriptor.arc).then(|| {
-            let (node, epoch, arc) = (sample.node + 1, descriptor.epoch, descriptor.arc);
-            format!("the arc at epoch {epoch} is {first:?}, but {arc:?} on n{node}")
+        let arc = (descriptor.ring, descriptor.arc);
+        let first = *self.arcs.entry((sample.shard, descriptor.epoch)).or_insert(arc);
+        (first != arc).then(|| {
+            let (node, epoch) = (sample.node + 1, descriptor.epoch);
+            format!("the ring and arc at epoch {epoch} are {first:?}, but {arc:?} on n{node}")
         })
     }
 }

@@ -143,7 +143,7 @@ impl Injector<'_> {
     async fn send(&self, channel: Channel, requests: Vec<PipelineRequest>) -> Option<()> {
         let observer = &self.cluster.observer;
         let map = (0..self.cluster.len()).find_map(|at| self.cluster.node(at)?.map());
-        let shards = map.iter().flat_map(|map| map.shards()).map(|shard| shard.id.0);
+        let shards = map.iter().flat_map(|map| map.default_ring().shards()).map(|shard| shard.id.0);
         let starts: BTreeMap<_, _> =
             shards.filter_map(|shard| Some((shard, observer.begin_read(shard)?))).collect();
         let mut unanswered = requests.len();

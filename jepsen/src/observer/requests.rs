@@ -21,7 +21,7 @@ use coracle_proto::v1::{PipelineRequest, Served};
 use tokio::time::Instant;
 
 use super::Checked;
-use super::results::{Id, Results};
+use super::results::{Id, Place, Results};
 
 /// Time after which a request's client has stopped waiting: more than its timeout.
 const ABANDONED_AFTER: Duration = Duration::from_secs(4);
@@ -143,8 +143,8 @@ impl Requests {
         pick: impl FnOnce(usize) -> usize,
     ) -> Option<PipelineRequest> {
         let may_repeat = |request: &&Request| match (request.fate, fate) {
-            (Some(Fate::Refused), Fate::Refused) => position(&request.first_attempt, map)
-                .is_some_and(|position| results.is_given_up(request.id, position)),
+            (Some(Fate::Refused), Fate::Refused) => place(&request.first_attempt, map)
+                .is_some_and(|place| results.is_given_up(request.id, place)),
             (None, Fate::Unknown) => {
                 request.sent_at.elapsed() > ABANDONED_AFTER && results.is_logged(request.id)
             }
@@ -167,8 +167,8 @@ pub fn for_any_node(request: &mut PipelineRequest) {
     }
 }
 
-/// Returns the ring position of a write to one entity.
-fn position(request: &PipelineRequest, map: &ShardMap) -> Option<u64> {
+/// Returns the place of a write to one entity.
+fn place(request: &PipelineRequest, map: &ShardMap) -> Option<Place> {
     let (keyspace, key) = match request.operation.as_ref()? {
         Operation::Put(it) => (it.keyspace.as_str(), &it.key),
         Operation::Delete(it) => (it.keyspace.as_str(), &it.key),
@@ -176,5 +176,6 @@ fn position(request: &PipelineRequest, map: &ShardMap) -> Option<u64> {
         Operation::Queue(it) => (QUEUES, &queue_keys::prefix(it.queue())),
         _ => return None,
     };
-    Some(map.position_of(map.keyspace(keyspace)?, key).0)
+    let keyspace = map.keyspace(keyspace)?;
+    Some((keyspace.ring.0, map.position_of(keyspace, key).0))
 }

@@ -36,8 +36,11 @@ const VERSION_OFFSET: usize = 17;
 /// A request id: client, sequence and creation time.
 pub(super) type Id = (u64, u64, u64);
 
-/// An arc of the ring; `None` for the meta group.
-type RingArc = Option<(u64, u64)>;
+/// A ring, and an arc of it; `None` for the meta group.
+type RingArc = (u64, Option<(u64, u64)>);
+
+/// A ring, and a position on it.
+pub(super) type Place = (u64, u64);
 
 /// What a batch of applied entries changes in the table of results.
 #[derive(Default)]
@@ -105,7 +108,8 @@ pub enum CommitPath {
 struct Logged {
     keyspace: u32,
     position: u64,
-    result: Option<Bytes>,
+    /// Its result, and the ring that has stored it.
+    result: Option<(Bytes, u64)>,
 }
 
 #[derive(Default)]
@@ -180,26 +184,27 @@ impl Results {
         self.writes.contains_key(&id)
     }
 
-    /// Returns whether an id is below its client's watermark in the shard that owns `position`.
-    pub(super) fn is_given_up(&self, (client, sequence, _): Id, position: u64) -> bool {
+    /// Returns whether an id is below its client's watermark in the shard that owns `place`.
+    pub(super) fn is_given_up(&self, (client, sequence, _): Id, place: Place) -> bool {
         let mut stored = self.clients.get(&client).into_iter().flat_map(|it| &it.stored);
-        stored.any(|(arc, watermark)| contains(*arc, position) && sequence < *watermark)
+        stored.any(|(arc, watermark)| contains(*arc, place) && sequence < *watermark)
     }
 
     pub(super) fn fix(&mut self, descriptor: &Descriptor, version: u64) {
-        let fixed = self.fixed.entry(descriptor.arc).or_default();
+        let fixed = self.fixed.entry((descriptor.ring, descriptor.arc)).or_default();
         *fixed = version.max(*fixed);
     }
 
     /// Notes and checks what a store has written.
     pub(super) fn apply(&mut self, applied: &Applied, changes: &StoreChanges) -> Checked {
-        let (shard, mut checked) = (applied.descriptor.shard, Ok(()));
+        let (Descriptor { shard, ring, arc, .. }, mut checked) =
+            (applied.descriptor.clone(), Ok(()));
         for (id, result) in &changes.results {
-            checked = checked.and(self.store(shard, *id, result));
+            checked = checked.and(self.store(shard, ring, *id, result));
         }
         for &(id, watermark) in &changes.watermarks {
             let client = self.clients.entry(id).or_default();
-            let stored = client.stored.entry(applied.descriptor.arc).or_default();
+            let stored = client.stored.entry((ring, arc)).or_default();
             *stored = watermark.max(*stored);
             if watermark > client.named {
                 let why =
@@ -210,21 +215,21 @@ impl Results {
         checked
     }
 
-    fn store(&mut self, shard: u64, id: Id, result: &Bytes) -> Checked {
+    fn store(&mut self, shard: u64, ring: u64, id: Id, result: &Bytes) -> Checked {
         let Some(write) = self.writes.get_mut(&id) else { return Ok(()) };
-        let (version, position) = (version_of(result), write.position);
+        let (version, place) = (version_of(result), (ring, write.position));
         let violated = |rule| Err((rule, format!("shard {shard}: {id:?} at version {version}")));
-        match write.result.replace(result.clone()) {
-            Some(first) if first == *result => return Ok(()),
+        match write.result.replace((result.clone(), ring)) {
+            Some((first, _)) if first == *result => return Ok(()),
             Some(_) => return violated("a request id has one result"),
             // The meta group's keys are not on the ring.
             None if shard == 0 => return Ok(()),
             None => {}
         }
-        if self.is_given_up(id, position) {
+        if self.is_given_up(id, place) {
             return violated("an id below its client's watermark is refused");
         }
-        if self.fixed.iter().any(|(arc, fixed)| contains(*arc, position) && version <= *fixed) {
+        if self.fixed.iter().any(|(arc, fixed)| contains(*arc, place) && version <= *fixed) {
             return violated("no write gets a version that is fixed for reads");
         }
         Ok(())
@@ -238,8 +243,9 @@ impl Results {
         });
         for (&id, write) in open {
             let (client, sequence, created) = id;
-            let Some(result) = &write.result else { continue };
-            let is_due = descriptor.owns(write.keyspace, write.position)
+            let Some((result, ring)) = &write.result else { continue };
+            let is_due = descriptor.ring == *ring
+                && descriptor.owns(write.keyspace, write.position)
                 && version_of(result) <= *clock
                 && created + RESULT_AGE_MS > clock >> 16;
             let stored = || store.get(&key::result(client, sequence, created));
@@ -256,6 +262,7 @@ fn version_of(result: &[u8]) -> u64 {
     (&result[VERSION_OFFSET..]).get_u64()
 }
 
-fn contains(arc: RingArc, position: u64) -> bool {
-    arc.is_some_and(|(start, end)| start <= position && position <= end.wrapping_sub(1))
+fn contains((owner, arc): RingArc, (ring, position): Place) -> bool {
+    owner == ring
+        && arc.is_some_and(|(start, end)| start <= position && position <= end.wrapping_sub(1))
 }

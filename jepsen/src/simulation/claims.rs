@@ -244,7 +244,7 @@ impl Story<'_> {
         let (admin, voters) = (self.client.admin(), self.draw_voters());
         let map = self.map().ok_or("no node has a map")?;
         let kind = if source == Source::Scale { 0 } else { self.below(6) };
-        let (what, begun) = match (kind, self.world, map.shards()) {
+        let (what, begun) = match (kind, self.world, map.default_ring().shards()) {
             (0..2, World::Zones, _) => {
                 let sizes = if source == Source::Scale { self.pods.get() } else { MACHINES + 1 };
                 let size = 3 + self.below((sizes as u64 - 3).max(1)) as u32;

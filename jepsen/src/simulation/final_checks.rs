@@ -366,7 +366,7 @@ pub(super) async fn write_to_all(run: &Run, worker: &mut Worker, number: u32) ->
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        let shards = map.shards().iter().map(|shard| shard.id.0);
+        let shards = map.default_ring().shards().iter().map(|shard| shard.id.0);
         let missing: BTreeSet<u64> = shards.filter(|shard| !written.contains(shard)).collect();
         let keyspace = map.keyspace("default").expect("bootstrap creates the default keyspace");
         let key = |probe: u64| format!("probe-{probe}");

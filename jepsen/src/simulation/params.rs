@@ -66,6 +66,10 @@ pub struct RunParams {
     #[arg(long)]
     #[arg(conflicts_with_all = ["feed", "transactions", "slow", "disaster", "regions", "scaling"])]
     pub claims: bool,
+    /// Run three rings on two continents, and cut the link for --seconds, instead of other faults
+    #[arg(long, conflicts_with_all = ["regions", "scaling", "claims", "mixed_timeouts"])]
+    #[arg(conflicts_with_all = ["feed", "transactions", "slow", "disaster"])]
+    pub rings: bool,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -142,6 +146,7 @@ impl RunParams {
             regions: false,
             scaling: None,
             claims: false,
+            rings: false,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -177,6 +182,7 @@ impl RunParams {
         }));
         args.extend(self.regions.then(|| "--regions".to_owned()));
         args.extend(self.claims.then(|| "--claims".to_owned()));
+        args.extend(self.rings.then(|| "--rings".to_owned()));
         args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args

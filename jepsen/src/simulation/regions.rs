@@ -256,7 +256,7 @@ impl Story<'_> {
             status.map(|node| NodeId(node.id)).ok_or("a founder has no id")
         };
         let (one, other, map) = (id(0)?, id(3)?, self.view().map()?);
-        let shard = &map.shards()[1];
+        let shard = &map.default_ring().shards()[1];
         let is_on_one = shard.voters().any(|voter| voter.node == one);
         let (from, to) = if is_on_one { (one, other) } else { (other, one) };
         let before = self.view().term(shard.id.0);
@@ -436,7 +436,7 @@ impl Story<'_> {
     }
 
     async fn split(&self) -> Result<(), String> {
-        let shard = self.view().map()?.shards()[0].id;
+        let shard = self.view().map()?.default_ring().shards()[0].id;
         // The middle of the first of two shards.
         let at = SplitAt::Position(1 << 62);
         self.operator.admin().split_shard(shard, at, false).await.map(drop).map_err(text)
@@ -444,7 +444,7 @@ impl Story<'_> {
 
     async fn merge(&self) -> Result<(), String> {
         let map = self.view().map()?;
-        let [left, right, ..] = map.shards() else { return Ok(()) };
+        let [left, right, ..] = map.default_ring().shards() else { return Ok(()) };
         self.operator.admin().merge_shards(left.id, right.id, false).await.map(drop).map_err(text)
     }
 
@@ -466,9 +466,11 @@ impl Story<'_> {
     }
 
     async fn settle_with(&self, shards: usize) -> Result<(), String> {
-        eventually("splits and merges end", async || match self.view().map()?.shards().len() {
-            found if found == shards => Ok(()),
-            found => Err(format!("{found} shards instead of {shards}")),
+        eventually("splits and merges end", async || {
+            match self.view().map()?.default_ring().shards().len() {
+                found if found == shards => Ok(()),
+                found => Err(format!("{found} shards instead of {shards}")),
+            }
         })
         .await?;
         self.settle().await

@@ -204,7 +204,7 @@ impl Story<'_> {
             self.step(&format!("{voters} voters"), Rollout::default(), async || {
                 self.operator.admin().set_voters(voters as u32, false).await.map_err(text)?;
                 let map = self.map().ok_or("no node has a map")?;
-                let mut shards = map.shards().iter();
+                let mut shards = map.default_ring().shards().iter();
                 match shards.find(|it| it.voters().count() != voters || it.learners().count() > 0) {
                     Some(shard) => Err(format!("shard {} has {:?}", shard.id, shard.replicas)),
                     None => Ok(()),
@@ -306,7 +306,7 @@ impl Story<'_> {
 
     fn lost_tolerance(&self, of_zones: bool) -> Option<String> {
         let (map, least) = (self.map()?, self.voters_min.get());
-        let weak = map.shards().iter().find(|shard| {
+        let weak = map.default_ring().shards().iter().find(|shard| {
             let nodes = shard.voters().filter_map(|voter| map.node(voter.node));
             let zones: BTreeSet<&str> = nodes.map(|node| node.zone.as_str()).collect();
             shard.voters().count() < least || (of_zones && zones.len() < least.min(FEW))
@@ -331,7 +331,7 @@ impl Story<'_> {
     async fn write_to_all_shards(&self) -> Result<(), String> {
         let map = self.map().ok_or("no node has a map")?;
         let keyspace = map.keyspace("default").ok_or("there is no default keyspace")?;
-        for shard in map.shards() {
+        for shard in map.default_ring().shards() {
             let mut keys = (0_u64..).map(|number| format!("after-removal/{number}"));
             let key = keys.find(|key| map.locate_key(keyspace, key.as_bytes()).id == shard.id);
             let put = async || {

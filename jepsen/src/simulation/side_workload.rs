@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::history::calls::{CallEnd, Calls};
-use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::{
     Actor, Workload, append, bank, busy, cached, counter, expiry, feed, list, model, queue, range,
     set, snapshot, subscription, ticket, transfer,
 };
+use coracle_jepsen_check::{ring, rng};
+use coracle_proto::layout::DEFAULT_RING;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -28,12 +29,17 @@ const PAUSE: Duration = Duration::from_millis(60);
 /// The same for the model, whose scans of several pages cost more.
 const MODEL_PAUSE: Duration = Duration::from_millis(100);
 
+/// The same in a run with rings, which lasts long.
+const RING_PAUSE: Duration = Duration::from_millis(400);
+
 /// A type-erased workload.
 pub(super) struct SideWorkload {
     /// The name of the workload and its keyspace.
     pub(super) name: &'static str,
     /// The host names of its clients.
     pub(super) clients: Vec<String>,
+    /// The ring of its keyspaces.
+    ring: &'static str,
     pause: Duration,
     set_up: fn(Client) -> BoxFuture<'static, Result<(), Error>>,
     configure: fn(Builder) -> Builder,
@@ -90,6 +96,18 @@ pub(super) fn of_transactions(seed: u64, named: Option<TransactionWorkload>) -> 
     side
 }
 
+/// Returns a workload for another ring than `default`. They take turns.
+pub(super) fn in_ring(seed: u64, ring: &'static str) -> SideWorkload {
+    let all = [
+        of::<transfer::Transfers>,
+        of::<queue::Queues>,
+        of::<subscription::Subscriptions>,
+        of::<feed::Feed>,
+        of::<append::Append>,
+    ];
+    SideWorkload { ring, pause: RING_PAUSE, ..all[seed as usize % all.len()]() }
+}
+
 fn client_names(workload: &str, count: u32) -> Vec<String> {
     (1..=count).map(|number| format!("{workload}-{number}")).collect()
 }
@@ -115,6 +133,7 @@ fn of<W: Workload>() -> SideWorkload {
     SideWorkload {
         name: W::NAME,
         clients: client_names(W::NAME, CLIENTS),
+        ring: DEFAULT_RING,
         pause: PAUSE,
         set_up: |client| Box::pin(W::set_up(client)),
         configure: W::configure,
@@ -136,7 +155,7 @@ fn of<W: Workload>() -> SideWorkload {
 impl SideWorkload {
     /// Creates what the workload needs in the cluster.
     pub(super) async fn set_up(&self, client: &Client) -> Result<(), Error> {
-        (self.set_up)(client.clone()).await
+        ring::scope(self.ring, (self.set_up)(client.clone())).await
     }
 
     /// Starts the workload's clients.
@@ -167,7 +186,12 @@ impl SideWorkload {
         let client = builder.clone().connect_lazy().map_err(|error| format!("{name}: {error}"))?;
         let rng = rng::of(seed, name);
         let actor = Actor { number, client, rng, stop: stop.clone(), pause: self.pause };
-        Ok((self.work)(actor, builder))
+        Ok(Box::pin(ring::scope(self.ring, (self.work)(actor, builder))))
+    }
+
+    /// Returns the host name of the client that reads the final state.
+    pub(super) fn final_reader(&self) -> String {
+        format!("{} in the end", self.name)
     }
 
     /// Reads the final state, retrying until the timeout.
@@ -176,11 +200,11 @@ impl SideWorkload {
         cluster: &SimCluster,
         timeout: Duration,
     ) -> Result<(), String> {
-        let client = cluster.client(&format!("{} in the end", self.name));
+        let client = cluster.client(&self.final_reader());
         let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
         let deadline = Instant::now() + timeout;
         loop {
-            match (self.read_final)(client.clone()).await {
+            match ring::scope(self.ring, (self.read_final)(client.clone())).await {
                 Ok(()) => break,
                 Err(why) if Instant::now() >= deadline => {
                     return Err(format!("the keys of {} can be read: {why}", self.name));

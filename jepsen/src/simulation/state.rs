@@ -13,11 +13,12 @@ use coracle_jepsen_check::workload::register::{Caller, Load, RegisterClient, Wor
 
 use super::claims;
 use super::draw;
-use super::params::Options;
+use super::params::{Options, RunParams};
 use super::regions::{self, World};
+use super::rings;
 use super::scaling;
 use super::side_workload::{self, SideWorkload};
-use crate::cluster::SimCluster;
+use crate::cluster::{Settings, SimCluster};
 use crate::disaster::{Disaster, composed};
 use crate::invariant::{Monitor, reads};
 use crate::nemesis::{Fault, Mix, Slowness};
@@ -83,20 +84,10 @@ impl Run {
             mix.0.clear();
             sides.retain(|_| options.params.transactions.is_some());
         }
-        if let Some(kind) = options.params.scaling {
-            (settings, load) = (scaling::settings(kind, settings), scaling::LOAD);
+        if let Some(own) = of_story(&options.params, settings, load) {
+            (settings, load) = own;
             mix.0.clear();
-            sides.clear();
-        }
-        if options.params.claims {
-            (settings, load) = (claims::settings(settings), claims::LOAD);
-            mix.0.clear();
-            sides.clear();
-        }
-        if options.params.disaster == Some(Disaster::Composed) {
-            settings = composed::settings(settings);
-            mix.0.clear();
-            sides.clear();
+            sides = Vec::from_iter(options.params.rings.then(|| rings::side_workload(seed)));
         }
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
@@ -164,6 +155,19 @@ impl Run {
         let caller = Caller { number, client, recorder, trace, coverage };
         let worker = Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load);
         worker.reading_on_followers(draw::reads_on_followers(self.seed))
+    }
+}
+
+/// Returns the machines and the load of a run that has steps of its own instead of drawn faults.
+fn of_story(params: &RunParams, drawn: Settings, load: Load) -> Option<(Settings, Load)> {
+    if let Some(kind) = params.scaling {
+        Some((scaling::settings(kind, drawn), scaling::LOAD))
+    } else if params.claims {
+        Some((claims::settings(drawn), claims::LOAD))
+    } else if params.rings {
+        Some((rings::settings(drawn), rings::LOAD))
+    } else {
+        (params.disaster == Some(Disaster::Composed)).then(|| (composed::settings(drawn), load))
     }
 }
 

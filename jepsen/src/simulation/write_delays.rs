@@ -77,7 +77,12 @@ pub(super) async fn check(run: &Run) -> Vec<String> {
     let settings = draw::settings(run.seed, &run.options.params);
     let maps = (0..cluster.len()).filter_map(|at| cluster.node(at)?.map());
     let Some(map) = maps.max_by_key(|map| map.epoch()) else { return Vec::new() };
-    let shards = map.shards().iter().map(|shard| shard.id).filter(|shard| *shard != META_SHARD);
+    let shards = map
+        .default_ring()
+        .shards()
+        .iter()
+        .map(|shard| shard.id)
+        .filter(|shard| *shard != META_SHARD);
     join_all(shards.map(|shard| Probe { cluster, settings, shard }.check())).await.concat()
 }
 

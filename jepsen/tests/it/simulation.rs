@@ -73,6 +73,19 @@ fn broken_rules_are_found_without_harm() {
     }
 }
 
+/// Each region restarts during the cut, and is destroyed afterwards.
+#[test]
+fn rings_serve_through_a_cut_and_return_after_a_loss() {
+    for (seed, region) in [("5", "iad"), ("7", "fra")] {
+        let output = sim(&["--rings", "--seed", seed]);
+        let text = text(&output);
+        assert!(output.status.success(), "{text}");
+        for event in ["restarts in a cut", "destroyed"] {
+            assert!(text.contains(&format!("{region} {event}")), "{text}");
+        }
+    }
+}
+
 #[test]
 fn a_sweep_outlives_its_programs_file() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -13,6 +13,7 @@ use super::{Actor, Workload, number_in, outcome_of};
 use crate::checker::Violation;
 use crate::checker::cycles::{self, Step};
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// The keyspaces, which take turns by entity.
 const KEYSPACES: [&str; 2] = ["append", "append-other"];
@@ -97,7 +98,7 @@ impl Workload for Append {
         for name in KEYSPACES {
             let entity_rule = EntityRule::Delimiter(b'/');
             let keyspace = NewKeyspace { entity_rule, ..NewKeyspace::new(name) };
-            client.admin().create_keyspace(keyspace).await?;
+            ring::create_keyspace(&client, keyspace).await?;
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use super::{Actor, Workload, number_in, outcome_of, until_stopped};
 use crate::checker::Violation;
 use crate::checker::feeds::{self, DELAY_US_MAX, FeedOp, Opening, Seen, Start};
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// The keyspaces, by slot. With two, a watch often opens on a node that polls only for the other.
 const KEYSPACES: [&str; 2] = ["feed", "feed-long"];
@@ -58,7 +59,7 @@ impl<const TRANSFERS: bool> Workload for Feed<TRANSFERS> {
         for (name, history) in KEYSPACES.into_iter().zip([Some(HISTORY), None]) {
             let mut new = NewKeyspace::new(name);
             (new.entity_rule, new.history) = (EntityRule::Delimiter(b'/'), history);
-            client.admin().create_keyspace(new).await?;
+            ring::create_keyspace(&client, new).await?;
         }
         Ok(())
     }

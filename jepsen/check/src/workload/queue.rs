@@ -10,7 +10,6 @@ use bytes::Bytes;
 use coracle_client::queue::Retries;
 use coracle_client::scan::Scan;
 use coracle_client::{Client, Error, Queue, Task};
-use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::queue::new_record;
 use coracle_proto::queue_keys::QueueKey;
 use coracle_proto::v1::TaskRecord;
@@ -22,6 +21,7 @@ use super::{Actor, Workload, number_in, outcome_of};
 use crate::checker::Violation;
 use crate::checker::queues::{self, EXTENSION, LEASE, QueueOp, SLACK, TASKS_MAX};
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// The number of the client that moves its tasks itself.
 const OLD_WORKER: u32 = 1;
@@ -56,7 +56,7 @@ impl Workload for Queues {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn set_up(client: Client) -> Result<(), Error> {
-        client.queue(Self::NAME).create().await
+        ring::queue(&client, Self::NAME).create().await
     }
 
     async fn work(mut actor: Actor, calls: Calls<QueueOp>) {
@@ -128,7 +128,7 @@ pub(super) async fn stored_tasks(
     client: &Client,
     queue: &str,
 ) -> Result<Vec<(Bytes, TaskRecord)>, String> {
-    tasks_in(client.keyspace(QUEUES).scan(..), queue).await
+    tasks_in(ring::queues(client).scan(..), queue).await
 }
 
 /// Reads them likewise with a scan of the keyspace of queues.
@@ -149,7 +149,7 @@ pub(super) async fn tasks_in(scan: Scan, queue: &str) -> Result<Vec<(Bytes, Task
 impl Worker {
     fn new(number: u32, client: &Client, lease: Duration, calls: Calls<QueueOp>) -> Worker {
         let retries = Retries { backoff_min: BACKOFF, backoff_max: BACKOFF, ..Retries::default() };
-        let queue = client.queue(Queues::NAME).visibility_timeout(lease).retries(retries);
+        let queue = ring::queue(client, Queues::NAME).visibility_timeout(lease).retries(retries);
         let queue = if number == OLD_WORKER { queue.with_own_moves() } else { queue };
         Worker { number, client: client.clone(), queue, calls }
     }
@@ -162,7 +162,7 @@ impl Worker {
             Some(delay) => self.queue.push_after(body, delay).await.map(drop),
             None => {
                 let key = QueueKey::Due(1, task.into()).encode(Queues::NAME);
-                self.client.keyspace(QUEUES).put(key, new_record(body, 1)).await.map(drop)
+                ring::queues(&self.client).put(key, new_record(body, 1)).await.map(drop)
             }
         };
         let end = pushed.as_ref().map_or_else(outcome_of, |()| CallEnd::Ok);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_client::testing::conformance::Failure;
-use coracle_client::{Cas, Client, Consistency, Entry, Outcome, Served, Version};
+use coracle_client::{Cas, Client, Consistency, Entry, Keyspace, Outcome, Served, Version};
 use coracle_storage_env::fs::faulty::SeededRng;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
@@ -93,6 +93,8 @@ pub struct Worker<C = Client> {
     seen_versions: Vec<u64>,
     /// Whether it issues replica, session and bounded reads.
     reads_on_followers: bool,
+    /// The beginning of every key and value.
+    mark: String,
 }
 
 /// Number of versions kept for historical reads; enough to reach well beyond every retention.
@@ -102,7 +104,13 @@ impl<C: RegisterClient> Worker<C> {
     /// Creates an idle worker.
     pub fn new(caller: Caller<C>, rng: SeededRng, load: Load) -> Worker<C> {
         let (written, versions, seen_versions) = (0, BTreeMap::new(), Vec::new());
-        Worker { caller, rng, load, written, versions, seen_versions, reads_on_followers: true }
+        let (reads_on_followers, mark) = (true, String::new());
+        Worker { caller, rng, load, written, versions, seen_versions, reads_on_followers, mark }
+    }
+
+    /// Makes every key and value begin with `mark`.
+    pub fn marked(self, mark: String) -> Worker<C> {
+        Worker { mark, ..self }
     }
 
     /// Sets whether the worker issues replica, session and bounded reads; by default it does.
@@ -151,7 +159,8 @@ impl<C: RegisterClient> Worker<C> {
     pub async fn run_read_only(mut self, stop: watch::Receiver<bool>) {
         let [timeout, pause] = READER_MS;
         while !*stop.borrow() {
-            let key = key_name(self.rng.below(self.load.keys));
+            let number = self.rng.below(self.load.keys);
+            let key = self.key(number);
             let action = if self.rng.one_in(4) { self.draw_future_read() } else { Action::Get };
             let timeout = Some(Duration::from_millis(timeout));
             let done = self.caller.clone().perform(key, action, timeout).await;
@@ -175,7 +184,7 @@ impl<C: RegisterClient> Worker<C> {
     pub async fn read_all(&mut self) -> bool {
         let mut all = true;
         for number in 0..self.load.keys {
-            all &= self.perform(&key_name(number), Action::Get).await.is_some();
+            all &= self.perform(&self.key(number), Action::Get).await.is_some();
         }
         all
     }
@@ -187,11 +196,15 @@ impl<C: RegisterClient> Worker<C> {
         done.response
     }
 
+    fn key(&self, number: u64) -> String {
+        format!("{}{}", self.mark, key_name(number))
+    }
+
     /// Draws a key on which this client has no operation in flight.
     fn draw_idle_key(&mut self, busy: &BTreeSet<String>) -> String {
         let keys = self.load.keys;
         let first = self.rng.below(keys);
-        let mut candidates = (first..first + keys).map(|number| key_name(number % keys));
+        let mut candidates = (first..first + keys).map(|number| self.key(number % keys));
         let free = candidates.find(|key| !busy.contains(key));
         free.expect("there are more keys than operations in flight")
     }
@@ -240,7 +253,7 @@ impl<C: RegisterClient> Worker<C> {
     /// Returns a unique value.
     fn fresh_value(&mut self) -> String {
         self.written += 1;
-        let mut value = format!("c{}-{}", self.caller.number, self.written);
+        let mut value = format!("{}c{}-{}", self.mark, self.caller.number, self.written);
         while value.len() < self.load.value_bytes {
             value.push('.');
         }
@@ -309,6 +322,21 @@ impl RegisterClient for Client {
     async fn close(self) {
         Client::close(self).await;
     }
+
+    async fn send(
+        &self,
+        key: String,
+        action: &Action,
+        timeout: Option<Duration>,
+        trace: &Trace,
+    ) -> Result<Response, Failure> {
+        self.keyspace("default").send(key, action, timeout, trace).await
+    }
+}
+
+impl RegisterClient for Keyspace {
+    /// Leaves the client open, because other workloads share it.
+    async fn close(self) {}
 
     async fn send(
         &self,

@@ -17,6 +17,7 @@ use super::{Actor, Workload, number_in, outcome_of, until_stopped};
 use crate::checker::Violation;
 use crate::checker::subscriptions::{self, SubscriptionOp};
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// Number of keys, each an entity.
 const KEYS: u64 = 24;
@@ -39,11 +40,11 @@ impl Workload for Subscriptions {
     async fn set_up(client: Client) -> Result<(), Error> {
         let mut keyspace = Self::keyspace();
         keyspace.history = Some(Duration::from_millis(subscriptions::HISTORY_MS));
-        client.admin().create_keyspace(keyspace).await?;
+        ring::create_keyspace(&client, keyspace).await?;
         // A short backoff, so that dead letters arise within a run.
         let retries = Retries { backoff_max: Duration::from_secs(2), ..Retries::default() };
         let new = NewSubscription::new(Self::NAME).retries(retries);
-        client.subscribe(Self::NAME).create(new).await.map(drop)
+        ring::subscribe(&client, Self::NAME).create(new).await.map(drop)
     }
 
     async fn work(mut actor: Actor, calls: Calls<SubscriptionOp>) {
@@ -115,7 +116,7 @@ async fn run_members(
 
 fn join(client: &Client, calls: &Calls<SubscriptionOp>, number: u32) -> Member {
     record(calls, number, SubscriptionOp::Join);
-    client.subscribe(Subscriptions::NAME).stream()
+    ring::subscribe(client, Subscriptions::NAME).stream()
 }
 
 /// Handles messages until the member fails. Without `rng` it acknowledges every change.

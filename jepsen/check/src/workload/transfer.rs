@@ -12,6 +12,7 @@ use super::{Actor, Workload, number_in, outcome_of, until_stopped};
 use crate::checker::Violation;
 use crate::checker::transfers::{self, TransferOp};
 use crate::history::calls::{Call, CallEnd, Calls};
+use crate::ring;
 
 /// Number of accounts, each an entity; few, so that transfers meet.
 const ACCOUNTS: usize = 6;
@@ -33,8 +34,8 @@ impl Workload for Transfers {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn set_up(client: Client) -> Result<(), Error> {
-        client.admin().create_keyspace(Self::keyspace()).await?;
-        client.queue(Self::NAME).create().await
+        ring::create_keyspace(&client, Self::keyspace()).await?;
+        ring::queue(&client, Self::NAME).create().await
     }
 
     async fn work(actor: Actor, calls: Calls<TransferOp>) {
@@ -54,10 +55,10 @@ impl Workload for Transfers {
 
     async fn read_final(client: Client, calls: Calls<TransferOp>) -> Result<(), String> {
         let began = calls.now_us();
-        let snapshot = client.snapshot().await.map_err(|error| error.to_string())?;
+        let snapshot = ring::snapshot(&client).await.map_err(|error| error.to_string())?;
         let entries = snapshot.keyspace(Self::NAME).multi_get(accounts()).await;
         let balances = balances(entries.map_err(|error| error.to_string())?);
-        let queues = snapshot.keyspace(coracle_proto::feed_keys::QUEUES);
+        let queues = snapshot.keyspace(ring::queues(&client).name());
         let tasks = tasks_in(queues.scan(..), Self::NAME).await?;
         let tasks = tasks.iter().map(|(_, record)| number_in(&record.body)).collect();
         calls.push(0, began, CallEnd::Ok, TransferOp::Final { balances, tasks });
@@ -151,7 +152,7 @@ impl Auditor {
                 self.bank.transact(body).await?;
             }
             1 => {
-                let snapshot = client.snapshot().await?.keyspace(Transfers::NAME);
+                let snapshot = ring::snapshot(client).await?.keyspace(Transfers::NAME);
                 self.record("a snapshot", balances(snapshot.multi_get(accounts()).await?));
             }
             _ => {

@@ -7,15 +7,15 @@ use coracle_storage_env::Failpoint;
 use crate::disaster::{Disaster, composed};
 use crate::nemesis::{COMMIT_FAILPOINTS, OF_RETRIED_BATCHES};
 use crate::simulation::{
-    CIRCUMSTANCES, CLAIMS, EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST,
-    RunParams, Scaling,
+    CIRCUMSTANCES, CLAIMS, EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, RARE_RING_EVENTS,
+    REGION_LOST, RING_EVENTS, RunParams, Scaling,
 };
 use crate::sweep::Summary;
 
 /// Sweep size from which a mode must reach everything that it can.
 const LARGE_SEEDS: u64 = 1_000;
 
-/// The same for composed disasters, claims and retried batches, which have fewer kinds of events.
+/// The same for composed disasters, claims, rings and retried batches, which have fewer events.
 const LARGE_STORY_SEEDS: u64 = 200;
 
 /// Sweep size from which a mode must reach its main events: one turn of the regions' episodes.
@@ -70,6 +70,10 @@ impl Required {
         } else if params.claims {
             all.events = vec![CLAIMS[0]];
             all.events.extend(CLAIMS[1..].iter().chain(&CIRCUMSTANCES).filter(|_| is_large));
+        } else if params.rings {
+            all.successes = SUCCESSES_MIN;
+            all.events = RING_EVENTS.into();
+            all.events.extend(RARE_RING_EVENTS.into_iter().filter(|_| is_large));
         } else if params.disaster == Some(Disaster::Composed) {
             all.events = composed::MAIN_EVENTS.into();
             all.events.extend(composed::RARE_EVENTS.into_iter().filter(|_| is_large));
@@ -100,7 +104,8 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
         return gaps;
     }
     let is_composed = params.disaster == Some(Disaster::Composed);
-    let large = if is_composed || params.claims { LARGE_STORY_SEEDS } else { LARGE_SEEDS };
+    let large =
+        if is_composed || params.claims || params.rings { LARGE_STORY_SEEDS } else { LARGE_SEEDS };
     // Most situations need faults, which slow runs lack.
     let mut required = Required::of(params, as_large || seeds >= large && params.slow.is_none());
     let times_retries = params.transactions.is_some() && !params.regions && params.slow.is_none();

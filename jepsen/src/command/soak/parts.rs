@@ -71,6 +71,7 @@ pub(super) const PARTS: &[Part] = &[
     real("transactions", "transactions --kills 3 --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
     real("regions", "regions --quick --old OLD --dir DIR"),
+    real("rings", "regions --rings --round-trip-ms 150 --quick --old OLD --dir DIR"),
     real("upgrade", "upgrade --old OLD"),
     light("slow-reader", "feed slow-reader --pause 150"),
     light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
@@ -107,6 +108,7 @@ pub(super) const PARTS: &[Part] = &[
         "sim-own-lease",
         "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",
     )),
+    simulated("sim-rings", "sim --rings --seeds 8"),
     simulated("mutants", "mutants --quick"),
 ];
 

@@ -102,7 +102,11 @@ impl Story<'_> {
         let is_whole = |at: &usize| {
             let map = self.sites.cluster.node(*at).and_then(|node| node.map());
             map.is_some_and(|map| {
-                map.shards().iter().chain([map.meta()]).all(|it| it.voters().count() == 3)
+                map.default_ring()
+                    .shards()
+                    .iter()
+                    .chain([map.meta()])
+                    .all(|it| it.voters().count() == 3)
             })
         };
         eventually("new nodes become voters", async || {

@@ -37,7 +37,7 @@ impl View<'_> {
         for at in self.machines() {
             let host = self.cluster.node(at).and_then(|node| node.host());
             for group in host.iter().flat_map(|host| host.groups()) {
-                if !map.shards().iter().any(|shard| shard.id == group.shard()) {
+                if !map.default_ring().shards().iter().any(|shard| shard.id == group.shard()) {
                     continue;
                 }
                 let status = group.status();

@@ -1,0 +1,50 @@
+//! Points the workloads and the epilogue at a ring. They create their keyspaces, queues and
+//! subscriptions through these functions, which use `default` outside a [`scope`].
+
+use coracle_client::admin::NewKeyspace;
+use coracle_client::subscription::Subscription;
+use coracle_client::{Client, Error, Keyspace, Queue, Snapshot};
+use coracle_proto::feed_keys::{QUEUES, name_in};
+use coracle_proto::layout::DEFAULT_RING;
+
+tokio::task_local! {
+    static RING: &'static str;
+}
+
+/// Runs `work` in a ring. Unless that is `default`, it must already have a queue.
+pub fn scope<F: Future>(ring: &'static str, work: F) -> impl Future<Output = F::Output> {
+    RING.scope(ring, work)
+}
+
+/// Returns the name of the calling task's ring, unless that is `default`.
+pub(crate) fn other() -> Option<&'static str> {
+    RING.try_with(|ring| *ring).ok().filter(|ring| *ring != DEFAULT_RING)
+}
+
+pub(crate) async fn create_keyspace(client: &Client, new: NewKeyspace) -> Result<(), Error> {
+    match other() {
+        Some(ring) => client.admin().create_keyspace_in(ring, new, true).await.map(drop),
+        None => client.admin().create_keyspace(new).await.map(drop),
+    }
+}
+
+/// Returns the keyspace of the ring's queues.
+pub(crate) fn queues(client: &Client) -> Keyspace {
+    client.keyspace(name_in(QUEUES, other().unwrap_or_default()))
+}
+
+pub(crate) fn queue(client: &Client, name: &str) -> Queue {
+    other().map_or_else(|| client.queue(name), |_| queues(client).queue(name))
+}
+
+pub(crate) fn subscribe(client: &Client, name: &str) -> Subscription {
+    other().map_or_else(|| client.subscribe(name), |_| queues(client).subscribe(name))
+}
+
+/// Takes a snapshot that covers the ring.
+pub(crate) async fn snapshot(client: &Client) -> Result<Snapshot, Error> {
+    match other() {
+        Some(_) => queues(client).snapshot().await,
+        None => client.snapshot().await,
+    }
+}
