@@ -146,8 +146,8 @@ fn hint_for(error: &Error) -> Option<&'static str> {
              NAME"
         }
         (_, ErrorKind::BucketUnusable) => {
-            "all nodes must reach and allow the URL: coracle config explain backup.allow; \
-             under systemd, a folder also needs ReadWritePaths in the unit"
+            "all nodes that write the backup must reach and allow the URL: coracle config \
+             explain backup.allow; under systemd, a folder also needs ReadWritePaths in the unit"
         }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",

@@ -216,8 +216,10 @@ impl Story<'_> {
             self.open(ring, users).await?;
         }
         for side in &self.run.sides {
-            let set_up = async || side.set_up(&self.admin).await.map_err(text);
+            let local = self.client(world::side_ring(self.run.seed))?;
+            let set_up = async || side.set_up(&local).await.map_err(text);
             eventually("the side workload can be set up", set_up).await?;
+            local.close().await;
             for name in side.clients.iter().chain([&side.final_reader()]) {
                 cluster.net.place(name, world::side_ring(self.run.seed).home() as usize);
             }

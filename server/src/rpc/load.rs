@@ -112,7 +112,7 @@ impl Loads {
         if !self.readable.iter().any(|readable| readable.covers(&url)) {
             let message = format!(
                 "neither backup.allow nor backup.read of n{} covers {url}: add this URL or one \
-                 above it to backup.read on every node, and restart them",
+                 above it to backup.read on every node that loads it, and restart them",
                 self.router.node().0
             );
             return Err(Fault::new(Reason::NotAllowed, message));

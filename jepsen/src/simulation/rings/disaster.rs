@@ -78,7 +78,11 @@ impl Story<'_> {
         );
         self.operator.insist("a ring can be restored", &line).await?;
         let after = self.values(ring).await?;
-        match before.keys().chain(after.keys()).find(|key| before.get(key) != after.get(key)) {
+        // A restore in place skips the queues.
+        let is_restored =
+            |key: &&(String, String)| flags != ways[0].1 || !key.0.starts_with(QUEUES);
+        let mut keys = before.keys().chain(after.keys()).filter(is_restored);
+        match keys.find(|key| before.get(key) != after.get(key)) {
             Some(key) => Err(format!(
                 "a restore brings a ring back: {key:?} was {:?}, and is {:?}",
                 before.get(key),

@@ -181,10 +181,26 @@ async fn quota_of_queues(cluster: &Cluster) {
         let taken: v1::TakeResponse = wire.call("QueueService/Take", &take).await.unwrap();
         let (queue, receipt) = (|| "jobs".to_owned(), |at: usize| taken.tasks[at].receipt.clone());
         let (request_id, lease_ms, delay_ms) = (None, 60_000, None);
-        let extend =
-            v1::ExtendRequest { queue: queue(), request_id, receipt: receipt(0), lease_ms };
-        let finish = v1::FinishRequest { queue: queue(), request_id, receipt: receipt(0) };
-        let fail = v1::FailRequest { queue: queue(), request_id, receipt: receipt(1), delay_ms };
+        let extend = v1::ExtendRequest {
+            queue: queue(),
+            request_id,
+            receipt: receipt(0),
+            lease_ms,
+            keyspace: String::new(),
+        };
+        let finish = v1::FinishRequest {
+            queue: queue(),
+            request_id,
+            receipt: receipt(0),
+            keyspace: String::new(),
+        };
+        let fail = v1::FailRequest {
+            queue: queue(),
+            request_id,
+            receipt: receipt(1),
+            delay_ms,
+            keyspace: String::new(),
+        };
         let responses: [v1::LeaseResponse; 3] = [
             wire.call("QueueService/Extend", &extend).await.unwrap(),
             wire.call("QueueService/Finish", &finish).await.unwrap(),

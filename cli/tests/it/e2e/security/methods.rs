@@ -265,7 +265,12 @@ fn queue_cases() -> Vec<Case> {
     let receipt = || Receipt { id: 1, due_ms: 1, version: 1, backoff_ms: None }.encode();
     let take = wire::take("jobs");
     let extend = v1::ExtendRequest { queue: queue(), receipt: receipt(), ..Default::default() };
-    let finish = v1::FinishRequest { queue: queue(), receipt: receipt(), request_id: None };
+    let finish = v1::FinishRequest {
+        queue: queue(),
+        receipt: receipt(),
+        request_id: None,
+        keyspace: String::new(),
+    };
     let fail = v1::FailRequest { queue: queue(), receipt: receipt(), ..Default::default() };
     let wait = v1::WaitRequest { queue: queue(), ..Default::default() };
     let cases = vec![

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_client::subscription::{Message, NewSubscription};
 use coracle_client::{Client, Error, Event, Keyspace};
+use coracle_jepsen_check::ring;
 use futures_util::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -49,7 +50,8 @@ pub(super) fn run(
             search(&mut testbed, &marks).await
         };
         let steps = Box::pin(steps).await;
-        Ok(testbed.finish(steps).await)
+        // The epilogue's new node is a twin of the last one, and so American.
+        Ok(ring::scope("us", testbed.finish(steps)).await)
     })
 }
 
@@ -96,10 +98,10 @@ async fn add_ring(
     }
     use_old_clients(testbed, old, "before").await?;
     repeat(&operator, &format!("ring create us --regions {AMERICA} --shards 2 --yes")).await?;
-    for ((region, keyspace), ring) in SIDES.into_iter().zip(["default", "us"]) {
-        operator.run(&format!("keyspace create {keyspace} --ring {ring}")).await?;
+    for ((region, keyspace), name) in SIDES.into_iter().zip(["default", "us"]) {
+        operator.run(&format!("keyspace create {keyspace} --ring {name}")).await?;
         let bucket = operator.file(region).display().to_string();
-        let backup = format!("backup create {ring} --ring {ring} --to {bucket}");
+        let backup = format!("backup create {name} --ring {name} --to {bucket}");
         operator.run(&format!("{backup} --every 1d --continuous")).await?;
     }
     operator.shows("ring ls", "users-us").await?;
@@ -131,11 +133,11 @@ async fn compare(testbed: &mut Testbed<Ocean>, kills: usize) -> Result<(), Strin
         failovers[1].push(time_failover(testbed, &users[1]).await?);
     }
     for (name, took) in [("a put", puts), ("a failover", failovers)] {
-        let [separate, ring] = took.map(|took| Quantiles::of(&took).p50);
-        let ratio = ring.div_duration_f64(separate);
+        let [separate, own] = took.map(|took| Quantiles::of(&took).p50);
+        let ratio = own.div_duration_f64(separate);
         let claim = format!(
             "{name} takes about as long in the ring as in a separate cluster \
-             (medians {ring:.1?} and {separate:.1?}, ratio {ratio:.2})"
+             (medians {own:.1?} and {separate:.1?}, ratio {ratio:.2})"
         );
         testbed.require(&claim, ratio <= RATIO_MAX);
     }
