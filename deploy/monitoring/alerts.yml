@@ -356,6 +356,24 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}No node of a region that holds replicas answers."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#region_down"
+      - alert: CoracleControllerUnreachable
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="controller_unreachable"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: controller_unreachable
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A ring serves without the controller, and so has no backups, repairs, splits or scaling."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#controller_unreachable"
+      - alert: CoracleReplicaAbroad
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replica_abroad"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: replica_abroad
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A ring has replicas in a region that its layout does not name."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_abroad"
       - alert: CoracleLayoutUnmet
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="layout_unmet"}[2m])) > 0
         for: 30m
@@ -536,6 +554,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A continuous backup lacks changes of a keyspace until its next base is complete."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_gap"
+      - alert: CoracleRingWithoutBackup
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="ring_without_backup"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: ring_without_backup
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A ring has keyspaces but no backup, although another ring has one."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#ring_without_backup"
       - alert: CoracleStandbyBehind
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="standby_behind"}[2m])) > 0
         for: 1m

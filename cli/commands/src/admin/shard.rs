@@ -423,7 +423,7 @@ mod tests {
         map.shards[0].replicas.push(learner);
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
         let views = views(&ClusterState { map, nodes, snapshot: Default::default() });
-        let table = render(&COLUMNS[..5], &views, false, false);
+        let table = render(&COLUMNS[..6], &views, false, false);
         assert_eq!(table, "1  0000000000000000  n1  n1 n2- n3- n4+  3/3\n");
         assert_eq!((&views[0].joining, &views[0].learners), (&vec![4], &vec![5]));
     }

@@ -151,6 +151,11 @@ const RULES: &[Rule] = &[
     rule!(connections::idle_wait, Long),
     rule!(connections::own_cluster, Long),
     rule!(streams::switch_ends_streams),
+    rule!(knows_rings has no case),
+    rule!(stay_in_ring has no case),
+    rule!(one_ring has no case),
+    rule!(ring_queues has no case),
+    rule!(ring_apart has no case),
 ];
 
 /// What all cases share.
