@@ -18,10 +18,13 @@ pub async fn run(command: Feed, global: &Global, output: &Output) -> Result<(), 
     match command {
         Feed::Watch(watch) => changes::run(watch, global, output).await,
         Feed::Subscription { command, ring } => {
-            subscription::run(command, &Scope::open(&ring, global).await?, output).await
+            let scope = Scope::open(&ring, global).await?;
+            let result = subscription::run(command, &scope, output).await;
+            result.inspect_err(|_| scope.note_failure(output))
         }
         Feed::Queue { command, ring } => {
-            queue::run(command, &Scope::open(&ring, global).await?, output).await
+            let scope = Scope::open(&ring, global).await?;
+            queue::run(command, &scope, output).await.inspect_err(|_| scope.note_failure(output))
         }
     }
 }

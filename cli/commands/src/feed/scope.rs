@@ -38,6 +38,15 @@ impl Scope {
         self.ring.as_ref().map(|_| format!(" -k {}", self.keyspace)).unwrap_or_default()
     }
 
+    /// Says in which of several rings a command has failed, since its user may have meant another.
+    pub(super) fn note_failure(&self, output: &Output) {
+        if let Some(ring) = &self.ring {
+            output.note(&format!(
+                "this command concerns ring {ring}; -k KEYSPACE selects that keyspace's ring"
+            ));
+        }
+    }
+
     /// Says that a list covers only one of several rings.
     pub(super) fn note_ring(&self, noun: &str, output: &Output) {
         if let Some(ring) = &self.ring {

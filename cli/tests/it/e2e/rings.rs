@@ -69,7 +69,7 @@ async fn a_ring_keeps_its_data_in_its_region() {
 }
 
 async fn create(bench: &Fixture) {
-    let refused = bench.line("ring create us --regions ida", 2).await;
+    let refused = bench.line("ring create us --regions ida", 8).await;
     assert!(refused.contains("the regions are fra, iad"), "{refused}");
     bench.line("ring create us --regions iad --dry-run", 0).await;
     assert_eq!(bench.items("ring ls").await.len(), 1);
@@ -106,6 +106,8 @@ async fn use_keys_and_queues(bench: &Fixture) {
     bench.line(&format!("queue push mails {MARK} -k users-su"), 1).await;
     assert!(bench.line("queue peek mails -k users-us", 0).await.contains(MARK));
     assert!(bench.line("queue ls -k users-us", 0).await.contains("mails"));
+    let forgotten = bench.run_with(&["subscription", "seek", "index", "--now"], b"").await;
+    assert!(text(&forgotten.stderr).contains("concerns ring default"), "{forgotten:?}");
     let at_home = bench.line("queue ls", 0).await;
     assert!(at_home.contains("of ring default") && !at_home.contains("mails"), "{at_home}");
 }
