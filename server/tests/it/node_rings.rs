@@ -118,6 +118,10 @@ impl Cluster {
         let request = v1::CreateKeyspaceRequest { name, ring, ..Default::default() };
         let mut client = ClusterServiceClient::new(cluster.channel(0).await);
         eventually(async || client.create_keyspace(request.clone()).await.map_err(text)).await;
+        for volume in &cluster.pods.volumes[AMERICAN..6] {
+            let stored = read_file(volume, Path::new("/data/MAP")).unwrap();
+            assert!(String::from_utf8_lossy(&stored).contains(USERS), "a restart would forget it");
+        }
         cluster.await_maps(|map| map.keyspace(USERS).is_some()).await;
         cluster
     }

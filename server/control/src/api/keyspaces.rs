@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::api::Api;
 use crate::reply::{decode, encode, invalid, try_again};
 
-/// Wait for a node to propose changed settings.
+/// Wait for a node to store a map and propose its settings.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Wait for its ring to fix a new keyspace's first version. Beyond it the controller's clock
 /// gives the version, so that a shard without a quorum does not prevent the creation.
@@ -78,7 +78,12 @@ impl Api<'_> {
             Ok(!validate_only)
         });
         let map = changed.await?.map;
-        self.keyspace_reply(&map, &created, validate_only).await
+        let reply = self.keyspace_reply(&map, &created, validate_only).await;
+        if !validate_only && rings::has_several(&map) {
+            // A ring that restarts while it is cut off knows only the keyspaces on its own disks.
+            self.store_on_ring(&map, created.ring).await;
+        }
+        reply
     }
 
     /// Fixes a version in a keyspace's ring, if it may be about to get a deleted one's name.
@@ -128,7 +133,7 @@ impl Api<'_> {
         // Below that version no log is off.
         if switches_on && map.active_version >= formats::CHANGE_LOG {
             // A watch that follows the reply would fail on a shard whose log is still off.
-            self.propagate_settings(&map, updated.ring).await;
+            self.store_on_ring(&map, updated.ring).await;
         }
         reply
     }
@@ -147,9 +152,9 @@ impl Api<'_> {
         encode(keyspace)
     }
 
-    /// Has a ring's reachable nodes propose the keyspace settings of `map`, and waits a short time
-    /// for that. Reconciliation makes up for any failure.
-    async fn propagate_settings(&self, map: &v1::ShardMap, ring: u64) {
+    /// Has a ring's reachable nodes store `map` and propose its keyspace settings, and waits a short
+    /// time for that. Reconciliation makes up for any failure.
+    async fn store_on_ring(&self, map: &v1::ShardMap, ring: u64) {
         let command = Kind::AwaitMap(peer::AwaitMap { map: map.encode_to_vec().into() });
         let mut waits = Vec::new();
         for node in rings::nodes(map, ring).into_iter().map(NodeId) {
