@@ -137,8 +137,8 @@ fn feed_advice(problem: Problem) -> Option<&'static str> {
              subscription ls"
         }
         Problem::SubscriptionGap => {
-            "rebuild what its members maintain from a snapshot, then run coracle subscription \
-             seek NAME --now; see coracle doctor --explain subscription_gap"
+            "stop its members, run coracle subscription seek NAME --now, and then rebuild what \
+             they maintain; see coracle doctor --explain subscription_gap"
         }
         Problem::SubscriptionNotHeld => {
             "make room if a disk or quota is short; if its keyspace is gone, remove it and create \
