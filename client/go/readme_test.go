@@ -64,15 +64,15 @@ func runExamples(seeds string) {
 	mails := kv.Queue("mails")
 	check(mails.Create(ctx))
 
-	must(shop.Batch(ctx, coracle.Increment("tea/stock", 10), coracle.Put("cart/ada", []byte("tea"))))
+	must(shop.Batch(ctx, coracle.Increment("tea/stock", 10), coracle.Put("ada/cart", []byte("tea"))))
 	check(shop.Transact(ctx, func(tx *coracle.Tx) error {
-		cart, err := tx.Get("cart/ada")
+		cart, err := tx.Get("ada/cart")
 		if cart == nil {
 			return err
 		}
-		tx.Delete("cart/ada")
-		tx.Put("order/1", cart.Value)
-		tx.Apply(coracle.Push("mails", []byte("order/1")))
+		tx.Delete("ada/cart")
+		tx.Put("ada/order/1", cart.Value)
+		tx.Apply(coracle.Push("mails", []byte("ada/order/1")))
 		return nil
 	}))
 

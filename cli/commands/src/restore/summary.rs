@@ -201,8 +201,8 @@ impl Summary {
             };
             notes.push(printable(&format!(
                 "warning: a restore brings back no unacknowledged changes, so these subscriptions \
-                 have a gap: {}. Catch up their consumers by a scan, and for each: coracle \
-                 subscription seek NAME --now{flag}",
+                 have a gap: {}. Stop their consumers, run coracle subscription seek NAME \
+                 --now{flag} for each, and then catch them up by a scan",
                 self.subscriptions.join(", ")
             )));
         }
