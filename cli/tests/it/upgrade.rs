@@ -27,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
 /// The releases that have an archive, each with its active version.
-const RELEASES: [(&str, u32); 5] =
-    [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4), ("0.5.0", 5)];
+const RELEASES: [(&str, u32); 6] =
+    [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4), ("0.5.0", 5), ("0.6.0", 6)];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")

@@ -4,6 +4,7 @@
 An archive is made once and never again. It holds:
 
 - `data/`: the directory of a one-node cluster that was killed. Its last writes are only in the log.
+  From 0.6.0, it has a queue, and a keyspace that a restore has filled.
 - `backup/`: from 0.2.0, a backup. From 0.3.0, its last writes are only in deltas.
 - `expected.json`: the keyspaces and entries of both, as the release itself has read them.
 
@@ -16,6 +17,7 @@ import subprocess
 import sys
 import tarfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ENDPOINT = "127.0.0.1:25400"
@@ -53,6 +55,17 @@ def write(turn):
     time.sleep(2)
 
 
+def add_queue_and_restore():
+    """Uses the log entries of active version 6."""
+    run("restore", HOME / "backup/main", "-k", "orders", "--as", "restored")
+    run("queue", "create", "mails")
+    run("queue", "push", "mails", "a task")
+    # Batches that wait for the same entities commit in rounds.
+    with ThreadPoolExecutor(16) as callers:
+        counters = [f"increment busy/{number}" for number in range(8)]
+        list(callers.map(lambda _: run("batch", *counters), range(64)))
+
+
 def state():
     keyspaces = {}
     for keyspace in items("keyspace", "ls"):
@@ -82,6 +95,8 @@ def fill():
         time.sleep(15)
         expected["backup"] = state()
         run("backup", "end", "main")
+    if VERSION >= (0, 6):
+        add_queue_and_restore()
     tables = set(HOME.rglob("data/**/*.sst"))
     write(3)
     expected["data"] = state()
