@@ -39,9 +39,6 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 4_096,
         value_parser = clap::value_parser!(u64).range(512..=1 << 30))]
     pub mib: u64,
-    /// Draw the disks, the memory and the copied bytes over time into this SVG file
-    #[arg(long, value_name = "FILE")]
-    pub chart: Option<PathBuf>,
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
@@ -78,10 +75,6 @@ pub fn run(options: &Options) -> Result<bool, String> {
         let load = CheckedLoad::start(testbed.cluster.client(), shape).await?;
         let steps = testbed.steps(&load).await;
         testbed.stop_load(load).await;
-        if let Some(path) = &options.chart {
-            let svg = testbed.extras.readings.svg();
-            fs::write(path, svg).map_err(|error| format!("{}: {error}", path.display()))?;
-        }
         Ok(testbed.finish(steps).await)
     })
 }

@@ -8,18 +8,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::chart::{self, LineChart};
 use crate::cluster::process::http_get;
 use crate::testbed::memory;
 
 /// Interval between readings of the disks and the memory; shorter than the rewriting of one file.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between readings of the metrics, and between the points of the chart.
-const CHART_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between readings of the metrics.
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const COPIED: &str = "coracle_snapshot_sent_bytes_total ";
-const MIB: f64 = 1_048_576.0;
 
 /// The extremes of one node or of all.
 #[derive(Clone, Copy)]
@@ -37,10 +35,6 @@ struct Node {
     dir: PathBuf,
     http: String,
     peaks: Peaks,
-    /// The latest use of the disk in percent, and of memory in MiB.
-    latest: [f64; 2],
-    /// Minutes since the start, each with those two readings and the MiB copied.
-    points: Vec<(f64, [f64; 3])>,
 }
 
 type Nodes = Arc<Mutex<BTreeMap<usize, Node>>>;
@@ -61,13 +55,13 @@ impl Readings {
                 sleep(INTERVAL).await;
             }
         });
-        tasks.spawn(add_points(nodes.clone()));
+        tasks.spawn(read_copied(nodes.clone()));
         Readings { nodes, _tasks: tasks }
     }
 
     pub(super) fn add(&self, at: usize, pid: Option<u32>, dir: &Path, http: &str) {
-        let (dir, http, points) = (dir.to_owned(), http.to_owned(), Vec::new());
-        let node = Node { pid, dir, http, peaks: NO_PEAKS, latest: [0.0; 2], points };
+        let (dir, http) = (dir.to_owned(), http.to_owned());
+        let node = Node { pid, dir, http, peaks: NO_PEAKS };
         self.nodes.lock().insert(at, node);
     }
 
@@ -83,25 +77,6 @@ impl Readings {
             copied_bytes: all.copied_bytes + peaks.copied_bytes,
         })
     }
-
-    pub(super) fn svg(&self) -> String {
-        let nodes = self.nodes.lock();
-        let measures =
-            [(0, "disk", "% full"), (1, "memory", "MiB"), (2, "sent in snapshots", "MiB")];
-        chart::over_time(&measures.map(|(index, title, unit)| {
-            let lines = nodes.iter().map(|(at, node)| {
-                let points = node.points.iter().map(|(minute, values)| (*minute, values[index]));
-                (format!("n{}", at + 1), points.collect())
-            });
-            LineChart {
-                title: title.to_owned(),
-                x_label: "minutes".to_owned(),
-                y_label: unit.to_owned(),
-                is_log: false,
-                lines: lines.collect(),
-            }
-        }))
-    }
 }
 
 impl Node {
@@ -111,15 +86,12 @@ impl Node {
         let Peaks { free_min_bytes, memory_bytes, .. } = &mut self.peaks;
         *free_min_bytes = (disk.f_bavail * disk.f_frsize).min(*free_min_bytes);
         *memory_bytes = memory::resident_max(pid).unwrap_or(0).max(*memory_bytes);
-        let used = 100.0 - 100.0 * disk.f_bavail as f64 / disk.f_blocks as f64;
-        self.latest = [used, memory::resident(pid).unwrap_or(0) as f64 / MIB];
     }
 }
 
-async fn add_points(nodes: Nodes) {
-    let began = Instant::now();
+async fn read_copied(nodes: Nodes) {
     loop {
-        sleep(CHART_INTERVAL).await;
+        sleep(METRICS_INTERVAL).await;
         let running = |(at, node): (&usize, &Node)| node.pid.map(|_| (*at, node.http.clone()));
         let running: Vec<_> = nodes.lock().iter().filter_map(running).collect();
         for (at, http) in running {
@@ -127,8 +99,6 @@ async fn add_points(nodes: Nodes) {
             let copied = metrics.lines().find_map(|line| line.strip_prefix(COPIED)?.parse().ok());
             nodes.lock().entry(at).and_modify(|node| {
                 node.peaks.copied_bytes = copied.unwrap_or(node.peaks.copied_bytes);
-                let values = [node.latest[0], node.latest[1], node.peaks.copied_bytes as f64 / MIB];
-                node.points.push((began.elapsed().as_secs_f64() / 60.0, values));
             });
         }
     }
