@@ -621,7 +621,6 @@ case "$command" in
 ./x bench     run the load generator
 ./x bench report [--quick]   compare with PostgreSQL, etcd, Valkey and RocksDB
 ./x bench versus OLD NEW     compare two builds of the server in turn
-./x bench large   measure a large shard, and data ten times the memory budget, as root
 
 CORACLE_PROFILE chooses another build for sim, jepsen, soak, bench and `poll check`: `dev` shares
 that of the tests, and `experiment` is optimized and quick to build again after an edit.

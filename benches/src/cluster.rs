@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coracle_client::Client;
 use coracle_client::admin::Init;
-use coracle_client::{Client, Credentials};
 use coracle_jepsen_live::cluster::process::{self, Setup, server_binary};
 use coracle_jepsen_live::cluster::slow_io::SlowIo;
 use tempfile::TempDir;
@@ -30,12 +30,8 @@ pub struct ClusterOptions {
     pub dir: PathBuf,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
-    /// Environment variables of the nodes.
-    pub variables: Vec<(String, String)>,
     /// Whether [`Cluster::slow_io`] can delay the nodes' reads.
     pub has_slow_io: bool,
-    /// The nodes' credentials file; `None` for plain text.
-    pub credentials: Option<PathBuf>,
 }
 
 /// A running cluster. Dropping it kills the nodes and removes their data.
@@ -58,20 +54,9 @@ impl ClusterOptions {
 impl Cluster {
     /// Starts the nodes and bootstraps the cluster.
     pub async fn start(opts: &ClusterOptions) -> Result<Cluster, Failure> {
-        let cluster = Cluster::start_empty(opts).await?;
-        // The launcher's own `init` would replace the default number of shards by 16.
-        let init = Init { shards: opts.shards, replicas: 0, nodes: opts.nodes as u32 };
-        cluster.client().admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
-        Ok(cluster)
-    }
-
-    /// Starts the nodes, and leaves them without a cluster.
-    pub async fn start_empty(opts: &ClusterOptions) -> Result<Cluster, Failure> {
         let dir = temporary_dir(&opts.dir)?;
         let mut settings = Vec::from(SETTINGS.map(str::to_owned));
         settings.extend(opts.settings.iter().cloned());
-        let flags = opts.credentials.iter().map(|file| format!("--credentials={}", file.display()));
-        let flags: Vec<String> = flags.collect();
         let setup = Setup {
             program: Some(opts.program.clone()),
             nodes: opts.nodes,
@@ -79,18 +64,19 @@ impl Cluster {
             keeps_defaults: true,
             stays_empty: true,
             has_slow_io: opts.has_slow_io,
-            flags: vec![flags; opts.nodes],
-            variables: opts.variables.clone(),
-            credentials: opts.credentials.as_deref().map(Credentials::file),
             dir: Some(dir.path().to_owned()),
             ..Setup::default()
         };
         let processes = process::Cluster::start_with(setup).await;
         let processes = processes.map_err(Failure::of("start the nodes"))?;
+        // The launcher's own `init` would replace the default number of shards by 16.
+        let init = Init { shards: opts.shards, replicas: 0, nodes: opts.nodes as u32 };
+        let admin = processes.client().admin();
+        admin.init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
         Ok(Cluster { processes, program: opts.program.clone(), dir })
     }
 
-    /// Returns a client with the nodes' own credentials.
+    /// Returns the launcher's client.
     pub fn client(&self) -> &Client {
         self.processes.client()
     }
@@ -154,11 +140,6 @@ impl Cluster {
         self.processes.unexpected_exit().map_or(Ok(()), |why| Err(Failure::new(why)))
     }
 
-    /// Kills one node, and waits for it to exit.
-    pub fn kill(&mut self, at: usize) -> Result<(), Failure> {
-        self.processes.kill(at).map_err(Failure::of("kill a node"))
-    }
-
     /// Closes [`Cluster::client`], kills the nodes, and removes their data.
     pub async fn stop(self) {
         self.client().clone().close().await;
@@ -173,15 +154,12 @@ pub fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
 
 /// Creates clients that do not share connections.
 pub fn connect(seeds: &[String], connections: usize) -> Result<Vec<Client>, Failure> {
-    (0..connections).map(|_| connect_as(seeds, None)).collect()
+    (0..connections).map(|_| connect_one(seeds)).collect()
 }
 
-/// Creates a client that uses a credentials file, or else plain text.
-pub fn connect_as(seeds: &[String], credentials: Option<&Path>) -> Result<Client, Failure> {
-    let mut builder = Client::builder().seeds(seeds).name("coracle-bench");
-    if let Some(file) = credentials {
-        builder = builder.credentials(Credentials::file(file));
-    }
+/// Creates one client.
+pub fn connect_one(seeds: &[String]) -> Result<Client, Failure> {
+    let builder = Client::builder().seeds(seeds).name("coracle-bench");
     builder.connect_lazy().map_err(Failure::of("make a client"))
 }
 

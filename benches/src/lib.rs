@@ -24,7 +24,6 @@ pub mod overload;
 pub mod loads;
 pub mod scale;
 pub mod backup;
-pub mod large;
 pub mod clients;
 pub mod watch;
 pub mod versus;

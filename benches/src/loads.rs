@@ -7,7 +7,7 @@ use coracle_client::Client;
 use futures_util::future::join_all;
 
 use crate::binding::System;
-use crate::cluster::{Cluster, ClusterOptions, connect, connect_as};
+use crate::cluster::{Cluster, ClusterOptions, connect, connect_one};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, NOT_STARTED};
 use crate::metrics::ThreadTimes;
@@ -103,7 +103,7 @@ impl Load {
 impl Target {
     async fn start(opts: &ClusterOptions) -> Result<Target, Failure> {
         let cluster = Cluster::start(opts).await?;
-        let client = connect_as(&cluster.addresses(), None)?;
+        let client = connect_one(&cluster.addresses())?;
         let mut system = rounds::preloaded(&client).await?;
         system.bindings.clear();
         client.close().await;

@@ -13,13 +13,11 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::answer_check::AnswerChecker;
-use coracle_benches::backup::standby::{self, StandbyOptions};
 use coracle_benches::backup::{self, BackupOptions};
 use coracle_benches::binding::System;
 use coracle_benches::clients;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
 use coracle_benches::failure::Failure;
-use coracle_benches::large::{self, LargeOptions};
 use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::loads;
@@ -31,11 +29,11 @@ use coracle_benches::report::{self, Row};
 use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
-use coracle_benches::scale::{self, IdleOptions, ScaleOptions};
+use coracle_benches::scale::{self, ScaleOptions};
 use coracle_benches::stages;
 use coracle_benches::systems::{SystemsOptions, scan};
-use coracle_benches::versus::{self, BacklogOptions, GreedyOptions, VersusOptions};
-use coracle_benches::watch::{self, WatchOptions};
+use coracle_benches::versus::{self, BacklogOptions, VersusOptions};
+use coracle_benches::watch;
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
 /// Benchmarks a Coracle cluster and the limits of this machine.
@@ -85,30 +83,20 @@ enum Command {
     Report(ReportOptions),
     /// Measures latency and cores at 1,000 and 10,000 calls a second from many small clients
     Loads(RoundsOptions),
-    /// Measures a large shard, and data ten times the memory budget
-    Large(LargeOptions),
     /// Compares server programs in turn, or the variants of a preset: rate, CPU time and latency
     Versus(VersusOptions),
-    /// Drains a backlog of tasks, and shows the rate, CPU time and memory of each tenth
+    /// Drains a backlog of tasks, and shows the rate, CPU time and memory as it shrinks
     Backlog(BacklogOptions),
     /// Starts a local cluster, offers twice its peak load from 100 clients, and shows the goodput
     Overload(OverloadArgs),
     /// Measures the speed and memory of backups and restores
     Backup(BackupOptions),
-    /// Measures whether a standby keeps up with its primary
-    Standby(StandbyOptions),
     /// Compares the Python, Node.js and Go clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
-    /// Compares watches with etcd's, and measures what idle ones cost
-    Watch(WatchOptions),
-    /// Measures 10,000 idle clients, and the rates of 3, 6 and 9 nodes; requires root
+    /// Compares watches with etcd's
+    Watch(RoundsOptions),
+    /// Measures the rates of 3, 6 and 9 nodes; requires root
     Scale(ScaleOptions),
-    /// Holds idle clients for `scale`
-    #[command(hide = true)]
-    Idle(IdleOptions),
-    /// Runs the greedy principal's load for the preset `tenants`
-    #[command(hide = true)]
-    Greedy(GreedyOptions),
     /// Prints the versions of etcd, Valkey and PostgreSQL, which the first call downloads
     Peers,
     /// Runs the echo server that `report` uses to measure gRPC overhead
@@ -291,17 +279,13 @@ fn main() -> ExitCode {
         Command::Stages(opts) => runtime.block_on(run_stages(opts)),
         Command::Report(opts) => runtime.block_on(report_run::run(opts, &progress)),
         Command::Loads(opts) => runtime.block_on(loads::run(opts, &progress)),
-        Command::Large(opts) => runtime.block_on(large::run(opts, &progress)),
         Command::Versus(opts) => runtime.block_on(versus::run(opts, &progress)),
         Command::Backlog(opts) => runtime.block_on(opts.run(&progress)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
-        Command::Standby(opts) => runtime.block_on(standby::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
         Command::Scale(opts) => runtime.block_on(scale::run(opts, &progress)),
-        Command::Idle(opts) => runtime.block_on(opts.run()),
-        Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Peers => {
             println!("etcd:   {}\nValkey: {}", Etcd::version(), Redis::version());
             println!("{}", Postgres::version());
@@ -465,7 +449,7 @@ mod tests {
         let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(parses("bench versus a b --shards 64 --callers 1 --rate 9 --unary --set k=v"));
         assert!(parses("bench versus a b --load gets,transfers --shards 3,16 --etcd --rounds 3"));
-        assert!(parses("bench versus --preset transfers,change-log --docs docs --program a"));
+        assert!(parses("bench versus --preset transfers,queue --docs docs --program a"));
         assert!(!parses("bench versus a --preset cpu") && !parses("bench versus a --docs docs"));
         assert!(!parses("bench versus --preset cpu --shards 3"));
         assert!(parses("bench backlog --tasks 1000000") && !parses("bench backlog --take 0"));

@@ -98,16 +98,6 @@ pub fn written_bytes(pid: u32) -> u64 {
     counter(pid, "io", "write_bytes:")
 }
 
-/// Returns the bytes written so far to anything, also to sockets and to files in memory.
-pub fn output_bytes(pid: u32) -> u64 {
-    counter(pid, "io", "wchar:")
-}
-
-/// Returns the bytes read from disk so far, without those that the page cache had.
-pub fn disk_read_bytes(pid: u32) -> u64 {
-    counter(pid, "io", "read_bytes:")
-}
-
 /// Returns the number that follows `label` in a process's file in `/proc`, or 0 if it has exited.
 fn counter(pid: u32, file: &str, label: &str) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

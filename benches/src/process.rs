@@ -105,12 +105,6 @@ impl Process {
     pub fn cpu_time(&self) -> Duration {
         self.id().map(|id| cpu_time(Some(id))).unwrap_or_default()
     }
-
-    /// Kills the process and waits for it to exit.
-    pub async fn stop(&mut self) {
-        // Fails only if the process has already exited.
-        let _ = self.child.kill().await;
-    }
 }
 
 /// Returns `count` addresses with unused ports.

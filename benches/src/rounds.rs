@@ -95,11 +95,6 @@ pub fn order<T>(variants: &[T], round: usize) -> Vec<&T> {
     turns
 }
 
-/// Formats a ratio to the variant compared with as a signed percentage, without the unit.
-pub fn change(ratio: f64) -> String {
-    format!("{:+.1}", (ratio - 1.0) * 100.0)
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
@@ -110,7 +105,6 @@ mod tests {
     fn every_round_has_each_variant_once_in_a_changing_order() {
         let order = |round| order(&['a', 'b', 'c'], round).into_iter().collect::<String>();
         assert_eq!([0, 1, 2, 3, 4, 5].map(order), ["abc", "bac", "cab", "acb", "bca", "cba"]);
-        assert_eq!([change(1.052), change(0.9)], ["+5.2", "-10.0"]);
     }
 
     #[test]

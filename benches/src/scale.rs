@@ -1,15 +1,12 @@
-//! Measures whether rates rise with the number of nodes, and what idle clients cost.
+//! Measures whether rates rise with the number of nodes.
 //!
 //! All nodes share one machine, so each is held to the same share of a core. They also share its
 //! disk, which can only lower the gain.
-
-mod idle_clients;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_jepsen_live::cluster::quota::Quota;
-pub use idle_clients::IdleOptions;
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;
@@ -43,9 +40,6 @@ const LOADS: [(&str, u32); 2] = [("puts", 0), ("gets", 100)];
 /// Options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct ScaleOptions {
-    /// Measure only this part
-    #[arg(long, value_enum, value_name = "PART")]
-    only: Option<Part>,
     /// Cores per node [default: a thirtieth of the machine's]
     #[arg(long, value_name = "CORES")]
     share: Option<f64>,
@@ -53,29 +47,12 @@ pub struct ScaleOptions {
     run: RoundsOptions,
 }
 
-/// A part of the benchmark.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
-enum Part {
-    /// Memory and failover with idle clients
-    Clients,
-    /// Rates of 3, 6 and 9 nodes
-    Nodes,
-}
-
 /// Runs the benchmark. Fails if a response is wrong.
 pub async fn run(opts: ScaleOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
     let cluster = opts.run.cluster(3, 0)?.with_setting("storage.memory_budget=512MiB");
     let rounds = opts.run.rounds(1, ROUNDS);
-    if opts.only != Some(Part::Clients) {
-        let table = compare_sizes(&opts, &cluster, rounds, progress).await?;
-        opts.run.page.publish("nodes", &table)?;
-    }
-    if opts.only != Some(Part::Nodes) {
-        let clients = if opts.run.quick { 1_000 } else { 10_000 };
-        let table = idle_clients::run(&cluster, clients, rounds, progress).await?;
-        opts.run.page.publish("idle-clients", &table)?;
-    }
-    Ok(())
+    let table = compare_sizes(&opts, &cluster, rounds, progress).await?;
+    opts.run.page.publish("nodes", &table)
 }
 
 fn cell(load: &str, nodes: usize) -> String {

@@ -1,11 +1,7 @@
-//! Compares variants in turn under the same load: server programs, or the settings, credentials and
-//! background work of a preset. Ratios are formed within a round.
+//! Compares variants in turn under the same load: server programs, or the systems and cluster sizes
+//! of a preset.
 
-mod secured;
-mod collector;
-mod greedy;
 mod variant;
-mod beside;
 mod callers;
 mod transfers;
 mod votes;
@@ -28,12 +24,14 @@ use crate::rounds::RoundsOptions;
 use crate::suite::{CALLERS, CALLERS_SCANNING};
 use crate::workload::Mix;
 use comparison::{CLIENT, Column, Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
-pub use greedy::GreedyOptions;
 use presets::Preset;
 pub use queues::BacklogOptions;
 use queues::{WORKERS, Workers};
-use variant::{Feature, Variant};
+use variant::{Store, Variant};
 use work::{ACCOUNTS, Calls, RECORDS, Work};
+
+/// Rounds of a preset, without `--quick`.
+const ROUNDS: usize = 3;
 
 /// Options of `versus`.
 #[derive(Debug, Args)]
@@ -142,11 +140,11 @@ async fn publish(
         let (comparisons, columns) = preset.plan(&nodes);
         results.clear();
         for comparison in &comparisons {
-            comparison.run(run.rounds(1, preset.rounds()), results, progress).await?;
+            comparison.run(run.rounds(1, ROUNDS), results, progress).await?;
         }
         results.check_responses()?;
         let mut table = comparison::table(&comparisons, &columns, results);
-        if comparisons[0].variants[0].feature == Feature::Postgres {
+        if comparisons[0].variants[0].store == Store::Postgres {
             table += &format!("\nBeside {}.", Postgres::version());
         }
         run.page.publish(&name(preset), &table)?;

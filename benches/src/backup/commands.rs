@@ -91,11 +91,6 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Returns a name that no other backup in a bucket has.
-pub(crate) fn new_name() -> String {
-    format!("run{}", rand::random::<u64>())
-}
-
 /// Returns the setting that limits each node's uploads to `rate` bytes per second.
 pub(crate) fn rate_setting(rate: u64) -> String {
     format!("backup.rate={}MiB", rate >> 20)

@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 use super::status;
 use crate::binding::Binding;
 use crate::failure::Failure;
-use crate::{load, rounds, workload};
+use crate::load;
+use crate::workload::key;
 
 /// Size of a key.
 const KEY_BYTES: u64 = 16;
@@ -203,11 +204,6 @@ impl DataSet {
         });
         stream::iter(checks).buffer_unordered(SAMPLES_IN_FLIGHT).try_collect().await
     }
-}
-
-/// Returns a key. It sorts after those of a load that is measured beside a base.
-fn key(number: u64) -> Bytes {
-    workload::key(rounds::KEYS + number)
 }
 
 fn mix(mut bits: u64) -> u64 {

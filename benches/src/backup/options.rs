@@ -42,7 +42,7 @@ pub struct BackupOptions {
     pub(super) run: RoundsOptions,
 }
 
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+fn parse_size(text: &str) -> Result<u64, String> {
     let in_unit = |(unit, bytes): (&str, u64)| {
         text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes)
     };

@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use super::beside::Started;
-use super::variant::{Beside, ETCD, Variant};
+use super::variant::{ETCD, Variant};
 use super::work::{Calls, Done, Target, Work};
 use crate::backup::commands::Site;
 use crate::failure::Failure;
 use crate::page::{self, NONE};
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::rounds::{announced, change, order, turns};
+use crate::rounds::{announced, turns};
 use crate::stages::ENTRIES;
 
 /// Names of a turn's figures, which are also their headings. Times in µs are CPU time per
@@ -22,44 +19,21 @@ pub(super) const SERVERS: &str = "servers' µs";
 pub(super) const CLIENT: &str = "client's µs";
 pub(super) const P50: &str = "p50, ms";
 pub(super) const P99: &str = "p99, ms";
-pub(super) const GETS_P99: &str = "gets' p99, ms";
-pub(super) const PUTS_P99: &str = "puts' p99, ms";
 pub(super) const PER_ENTRY: &str = "puts per entry";
 pub(super) const DISK_READS: &str = "disk reads";
 
-/// Pause before each reading of CPU time around interleaved turns. In it, running flushes and
-/// compactions end, and a continuous backup writes its last delta. Otherwise the last cluster pays
-/// for its preload, and the last turn's work is not all counted.
-const SETTLE: Duration = Duration::from_millis(2_500);
-
-/// Variants under one load. Ratios are relative to the first.
+/// Variants under one load. Ratios are relative to the first. Each turn has a new cluster, so that
+/// none pays for another's heartbeats or compactions.
 #[derive(Clone, Debug)]
 pub(super) struct Comparison {
     /// Name of the load in tables.
     pub(super) name: String,
     pub(super) work: Work,
     pub(super) variants: Vec<Variant>,
-    pub(super) turns: Turns,
     /// Time before each measurement.
     pub(super) warmup: Duration,
     /// Measurement time of a variant in a round.
     pub(super) window: Duration,
-}
-
-/// How the variants share the machine.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Turns {
-    /// Each turn has a new cluster, so that none pays for another's heartbeats or compactions.
-    Apart,
-    /// All turns use the first variant's cluster. The variants differ only in the work beside.
-    Shared,
-    /// In each round, new clusters alternate in turns of this length, so that they meet the same
-    /// noise. This shows differences of a few percent.
-    ///
-    /// A cluster's CPU time counts through the others' turns too, so it pays for its own flushes
-    /// and compactions. Its rate does not: they slow all clusters. Neither figure includes flushing
-    /// what the write buffers still hold at the end.
-    Interleaved(Duration),
 }
 
 /// A column of a table, with the name of its figure.
@@ -69,21 +43,19 @@ pub(super) enum Column {
     Median(&'static str),
     /// The median of the rounds' ratios to the first variant, and its quartiles.
     Ratio(&'static str),
-    /// That median as a change in percent.
-    Change(&'static str),
     /// The ratio of the rate to etcd's, in each round.
     AgainstEtcd,
 }
 
 impl Comparison {
-    /// Returns a comparison with a new cluster for each turn. The turns are short, so that those of
-    /// a round meet the same background load.
+    /// Returns a comparison with short turns, so that those of a round meet the same background
+    /// load.
     pub(super) fn new(name: impl Into<String>, work: Work, variants: Vec<Variant>) -> Comparison {
         // A transfer or a vote takes far longer than a put.
         let seconds =
             if matches!(work, Work::Transfers { .. } | Work::Votes { .. }) { 10 } else { 2 };
         let (warmup, window) = (Duration::from_secs(1), Duration::from_secs(seconds));
-        Comparison { name: name.into(), work, variants, turns: Turns::Apart, warmup, window }
+        Comparison { name: name.into(), work, variants, warmup, window }
     }
 
     /// Runs the rounds, and records the figures of each variant.
@@ -97,36 +69,12 @@ impl Comparison {
         let site = Site::create(&first.nodes.dir, progress)?;
         self.work.make_input(&site, first).await?;
         let work = self.paced_work(&site).await?;
-        let rounds = announced(rounds, progress);
-        match self.turns {
-            Turns::Apart => {
-                for (_, variant) in turns(&self.variants, rounds) {
-                    let failed = || Failure::of::<Failure>(self.cell(&variant.name));
-                    let target = Target::start(&site, variant, work).await.map_err(failed())?;
-                    let turn = self.turn(&site, &target, variant.beside).await;
-                    let (done, more) = turn.map_err(failed())?;
-                    target.stop().await.map_err(failed())?;
-                    progress(&self.record(variant, &done, more, results));
-                }
-            }
-            Turns::Shared => {
-                let target = Target::start(&site, first, work).await?;
-                for (_, variant) in turns(&self.variants, rounds) {
-                    let turn = self.turn(&site, &target, variant.beside).await;
-                    let (done, more) = turn.map_err(Failure::of(self.cell(&variant.name)))?;
-                    progress(&self.record(variant, &done, more, results));
-                }
-                target.stop().await?;
-            }
-            Turns::Interleaved(turn) => {
-                for round in rounds {
-                    let variants = order(&self.variants, round);
-                    let all = self.interleave(&site, &variants, work, turn).await?;
-                    for (variant, done) in variants.into_iter().zip(all) {
-                        progress(&self.record(variant, &done, Vec::new(), results));
-                    }
-                }
-            }
+        for (_, variant) in turns(&self.variants, announced(rounds, progress)) {
+            let failed = || Failure::of::<Failure>(self.cell(&variant.name));
+            let target = Target::start(&site, variant, work).await.map_err(failed())?;
+            let (done, more) = self.turn(&site, &target).await.map_err(failed())?;
+            target.stop().await.map_err(failed())?;
+            progress(&self.record(variant, &done, more, results));
         }
         Ok(())
     }
@@ -137,32 +85,22 @@ impl Comparison {
             return Ok(self.work);
         };
         let target = Target::start(site, &self.variants[0], self.work).await?;
-        let (peak, _) = self.turn(site, &target, Beside::Nothing).await?;
+        let (peak, _) = self.turn(site, &target).await?;
         target.stop().await?;
         let rate = (peak.answered as f64 / peak.took.as_secs_f64() / 2.0).max(1.0) as u64;
         Ok(Work::Calls(Calls { rate, ..calls }))
     }
 
-    /// Warms up in a run of its own, so that the CPU time covers only the counted operations.
-    /// Returns its successful puts.
-    async fn warm_up(&self, site: &Site<'_>, target: &Target) -> Result<u64, Failure> {
-        let mut done = Done::default();
-        if !self.warmup.is_zero() && !self.work.runs_once() {
-            target.run(site, self.warmup, &mut done).await?;
-        }
-        Ok(done.puts.ok)
-    }
-
-    /// Runs one whole turn. Also returns the figures that only such a turn has.
+    /// Runs one turn. Also returns the figures that only some loads have.
     async fn turn(
         &self,
         site: &Site<'_>,
         target: &Target,
-        beside: Beside,
     ) -> Result<(Done, Vec<(&'static str, f64)>), Failure> {
-        let started =
-            Started::new(beside, site, &target.running, [self.warmup, self.window]).await?;
-        let earlier_puts = self.warm_up(site, target).await?;
+        if !self.warmup.is_zero() && !self.work.runs_once() {
+            // A run of its own, so that the CPU time covers only the counted operations.
+            target.run(site, self.warmup, &mut Done::default()).await?;
+        }
         let (before, mut done) = (entries(target).await, Done::default());
         let earlier_reads = target.running.delayed_reads()?;
         target.run(site, self.window, &mut done).await?;
@@ -175,42 +113,7 @@ impl Comparison {
         if let Some(proposed) = proposed.filter(|_| done.puts.ok > 0) {
             more.push((PER_ENTRY, done.puts.ok as f64 / proposed));
         }
-        more.extend(started.finish(site, &target.running, earlier_puts + done.puts.ok).await?);
         Ok((done, more))
-    }
-
-    /// Runs one round of [`Turns::Interleaved`], and returns the sums of each variant's turns.
-    async fn interleave(
-        &self,
-        site: &Site<'_>,
-        variants: &[&Variant],
-        work: Work,
-        turn: Duration,
-    ) -> Result<Vec<Done>, Failure> {
-        let mut sides: Vec<(Target, Done)> = Vec::new();
-        for variant in variants {
-            let target = Target::start(site, variant, work).await?;
-            self.warm_up(site, &target).await?;
-            sides.push((target, Done::default()));
-        }
-        let cpu_times = |sides: &[(Target, Done)]| -> Vec<Duration> {
-            sides.iter().map(|(target, _)| target.running.cpu_time()).collect()
-        };
-        sleep(SETTLE).await;
-        let before = cpu_times(&sides);
-        for _ in 0..self.window.div_duration_f64(turn).ceil() as usize * sides.len() {
-            // With equal work, only the feature can cause one store more flushes and compactions.
-            let next = sides.iter_mut().min_by_key(|(_, done)| done.all.ok);
-            let (target, done) = next.expect("a comparison has variants");
-            target.run(site, turn, done).await?;
-        }
-        sleep(SETTLE).await;
-        let (after, mut all) = (cpu_times(&sides), Vec::new());
-        for (at, (target, done)) in sides.into_iter().enumerate() {
-            target.stop().await?;
-            all.push(Done { servers: after[at].saturating_sub(before[at]), ..done });
-        }
-        Ok(all)
     }
 
     fn cell(&self, variant: &str) -> String {
@@ -229,14 +132,9 @@ impl Comparison {
         let [servers, client] =
             [done.servers, done.client].map(|time| time.as_secs_f64() * 1e6 / done.all.ok as f64);
         figures.extend([(RATE, rate), (SERVERS, servers), (CLIENT, client)]);
-        for (name, tally, quantile) in [
-            (P50, &done.all, 0.5),
-            (P99, &done.all, 0.99),
-            (GETS_P99, &done.gets, 0.99),
-            (PUTS_P99, &done.puts, 0.99),
-        ] {
-            if tally.operations() > 0 {
-                figures.push((name, tally.quantile(quantile).as_secs_f64() * 1e3));
+        if done.all.operations() > 0 {
+            for (name, quantile) in [(P50, 0.5), (P99, 0.99)] {
+                figures.push((name, done.all.quantile(quantile).as_secs_f64() * 1e3));
             }
         }
         let cell = self.cell(&variant.name);
@@ -258,7 +156,6 @@ impl Comparison {
         let shown = match column {
             Column::Median(figure) => results.rate(&cell(variant, figure)).map(report::rate),
             Column::Ratio(figure) => ratio(figure).map(|ratio| ratio.format(report::rate)),
-            Column::Change(figure) => ratio(figure).map(|ratio| change(ratio.median) + "%"),
             Column::AgainstEtcd => {
                 let [own, etcd] = [variant, ETCD].map(|name| results.of(&cell(name, RATE)));
                 let ratio = |(own, etcd): (&Row, &Row)| own.per_second / etcd.per_second;
@@ -280,7 +177,6 @@ pub(super) fn table(comparisons: &[Comparison], columns: &[Column], results: &Re
     let titles = columns.iter().map(|column| match *column {
         Column::Median(figure) => figure.to_owned(),
         Column::Ratio(_) => "ratio".to_owned(),
-        Column::Change(figure) => format!("{figure}, change"),
         Column::AgainstEtcd => "× etcd, by round".to_owned(),
     });
     let titles: Vec<String> = titles.collect();
@@ -321,7 +217,6 @@ mod tests {
         assert_eq!(show("b", Column::Median(RATE)), "200");
         assert_eq!(show("b", Column::Median(SERVERS)), "5000");
         assert_eq!(show("b", Column::Ratio(RATE)), "0.60 [0.55, 0.80]");
-        assert_eq!(show("b", Column::Change(RATE)), "-40.0%");
         assert_eq!(show("b", Column::AgainstEtcd), "2.00, 3.00, 4.00");
         assert_eq!([show("a", Column::Ratio(RATE)), show("b", Column::Median(P99))], [NONE; 2]);
         let text = table(std::slice::from_ref(&comparison), &[Column::Median(RATE)], &results);

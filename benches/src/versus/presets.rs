@@ -4,14 +4,10 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::beside::{BEHIND, GREEDY_RATE, UPLOADED};
-use super::comparison::Column::{self, AgainstEtcd, Change, Median, Ratio};
-use super::comparison::{
-    CLIENT, Comparison, DISK_READS, GETS_P99, P50, P99, PER_ENTRY, PUTS_P99, RATE, SERVERS, Turns,
-};
+use super::comparison::Column::{self, AgainstEtcd, Median, Ratio};
+use super::comparison::{CLIENT, Comparison, DISK_READS, P50, P99, PER_ENTRY, RATE, SERVERS};
 use super::queues::{WORKERS, Workers};
-use super::secured::NEVER_REACHED;
-use super::variant::{Beside, Feature, Variant};
+use super::variant::Variant;
 use super::votes::POLLS;
 use super::work::{ACCOUNTS, Calls, RECORDS, Work};
 use crate::cluster::ClusterOptions;
@@ -19,19 +15,8 @@ use crate::suite::{BATCH, CALLERS, CALLERS_WIDE};
 use crate::systems::SHARDS;
 use crate::workload::Mix;
 
-/// Length of an interleaved turn: shorter than most bursts of noise, and several times the latency
-/// of a put.
-const SHORT_TURN: Duration = Duration::from_millis(250);
-
-/// A turn beside other work. The warm-up outlasts the burst that a new rate limit allows.
-const SHARED_WARMUP: Duration = Duration::from_millis(1_200);
-const SHARED_WINDOW: Duration = Duration::from_secs(4);
-
 /// Accounts of the contended transfers.
 const FEW_ACCOUNTS: usize = 10;
-
-/// The greedy principal's rate limit: about a tenth of what it reaches on two cores without one.
-const GREEDY_LIMIT: u64 = 4_000;
 
 /// Callers beside PostgreSQL, each of which needs a process there; its default limit.
 const CALLERS_SQL: usize = 100;
@@ -57,34 +42,12 @@ pub(super) enum Preset {
     Subscription,
     /// An import and a restore of a million small records
     Import,
-    /// The cost of access control and of TLS
-    Security,
-    /// A quiet principal beside a greedy one
-    Tenants,
-    /// The cost of the change log to puts that nobody watches
-    ChangeLog,
-    /// The cost of one watch of all keys
-    Watch,
-    /// The cost of tracing 1 % of the requests
-    Tracing,
-    /// The cost of a continuous backup
-    ContinuousBackup,
-    /// Latency while a base uploads
-    Base,
 }
 
 /// The comparisons of a preset, and the columns of its table.
 type Plan = (Vec<Comparison>, Vec<Column>);
 
 impl Preset {
-    /// Returns the default number of rounds. A p99, or a cost near zero, needs more than a rate.
-    pub(super) fn rounds(self) -> usize {
-        match self {
-            Preset::Security | Preset::Tenants | Preset::Base => 5,
-            _ => 3,
-        }
-    }
-
     /// Plans the comparisons for the program and the disk of `nodes`.
     pub(super) fn plan(self, nodes: &ClusterOptions) -> Plan {
         let nodes = &ClusterOptions { shards: SHARDS, ..nodes.clone() };
@@ -98,13 +61,6 @@ impl Preset {
             Preset::Queue => queue(nodes),
             Preset::Subscription => subscription(nodes),
             Preset::Import => import(nodes),
-            Preset::Security => security(nodes),
-            Preset::Tenants => tenants(nodes),
-            Preset::ChangeLog => change_log(nodes),
-            Preset::Watch => watch(nodes),
-            Preset::Tracing => tracing(nodes),
-            Preset::ContinuousBackup => continuous_backup(nodes),
-            Preset::Base => base(nodes),
         }
     }
 }
@@ -242,114 +198,9 @@ fn import(nodes: &ClusterOptions) -> Plan {
     (comparisons.into(), vec![Median(RATE)])
 }
 
-fn security(nodes: &ClusterOptions) -> Plan {
-    let node = ClusterOptions { nodes: 1, ..nodes.clone() };
-    let variants = [("plain", Feature::Plain), ("policy", Feature::Policy), ("TLS", Feature::Tls)];
-    let comparisons = [("gets", 100), ("puts", 0)]
-        .map(|(name, reads)| interleaved(name, Calls::reads(reads), &node, &variants, 5));
-    (comparisons.into(), vec![Change(SERVERS), Change(CLIENT)])
-}
-
-fn change_log(nodes: &ClusterOptions) -> Plan {
-    let variants = [("no log", Feature::ChangeLog(false)), ("log", Feature::ChangeLog(true))];
-    let comparisons = [SHARDS, 64].map(|count| {
-        let Variant { name, nodes, .. } = shards(nodes, count);
-        // So long that a flush more or less counts for little.
-        interleaved(&format!("puts, {name}"), Calls::reads(0), &nodes, &variants, 20)
-    });
-    (comparisons.into(), vec![Median(RATE), Change(RATE), Median(SERVERS), Change(SERVERS)])
-}
-
-fn tracing(nodes: &ClusterOptions) -> Plan {
-    let variants = [("off", Feature::Plain), ("1 %", Feature::Tracing)];
-    let comparisons = [("gets", 100), ("puts", 0)]
-        .map(|(name, reads)| interleaved(name, Calls::reads(reads), nodes, &variants, 10));
-    (comparisons.into(), vec![Median(RATE), Change(RATE), Median(SERVERS), Change(SERVERS)])
-}
-
-fn continuous_backup(nodes: &ClusterOptions) -> Plan {
-    let variants = [("no backup", Feature::Plain), ("continuous", Feature::ContinuousBackup)];
-    let half = Calls { is_half_peak: true, ..Calls::reads(0) };
-    let mut comparison = interleaved("half load", half, nodes, &variants, 16);
-    // Long enough for several deltas.
-    comparison.turns = Turns::Interleaved(Duration::from_secs(8));
-    (vec![comparison], vec![Median(SERVERS), Change(SERVERS)])
-}
-
-fn watch(nodes: &ClusterOptions) -> Plan {
-    let variants = [("unwatched", Beside::Nothing), ("watched", Beside::Watch)];
-    let mut comparison = shared("puts", Calls::reads(0), nodes, Feature::Plain, &variants);
-    comparison.window = Duration::from_secs(10);
-    (vec![comparison], vec![Change(RATE), Change(SERVERS), Median(BEHIND)])
-}
-
-fn tenants(nodes: &ClusterOptions) -> Plan {
-    let variants = [
-        ("alone", Beside::Nothing),
-        ("rate limit", Beside::Greedy(Some(GREEDY_LIMIT))),
-        ("fair queueing", Beside::Greedy(Some(NEVER_REACHED))),
-        ("no limits", Beside::Greedy(None)),
-    ];
-    let comparison = shared("quiet", light_load(500), nodes, Feature::Tenants, &variants);
-    (vec![comparison], vec![Median(GETS_P99), Median(PUTS_P99), Median(GREEDY_RATE)])
-}
-
-fn base(nodes: &ClusterOptions) -> Plan {
-    let variants = [("no base", Beside::Nothing), ("base", Beside::Base)];
-    let comparisons = [4_u64, 64].map(|mib| {
-        let data = Feature::Data { rate: mib << 20, turn: SHARED_WARMUP + SHARED_WINDOW };
-        shared(&format!("{mib} MiB/s"), light_load(1_000), nodes, data, &variants)
-    });
-    (comparisons.into(), vec![Median(GETS_P99), Median(PUTS_P99), Median(UPLOADED)])
-}
-
 fn shards(nodes: &ClusterOptions, shards: u32) -> Variant {
     let name = if shards == 1 { "1 shard".to_owned() } else { format!("{shards} shards") };
     Variant::new(name, ClusterOptions { shards, ..nodes.clone() })
-}
-
-/// Returns an open loop with three gets for each put.
-fn light_load(rate: u64) -> Calls {
-    Calls { callers: 64, rate, ..Calls::reads(75) }
-}
-
-/// Compares features on clusters of their own, which take short turns for `seconds` each.
-fn interleaved(
-    name: &str,
-    calls: Calls,
-    nodes: &ClusterOptions,
-    variants: &[(&str, Feature)],
-    seconds: u64,
-) -> Comparison {
-    let variants = variants.iter();
-    let variants =
-        variants.map(|&(name, feature)| Variant { feature, ..Variant::new(name, nodes.clone()) });
-    Comparison {
-        turns: Turns::Interleaved(SHORT_TURN),
-        window: Duration::from_secs(seconds),
-        ..Comparison::new(name, Work::Calls(calls), variants.collect())
-    }
-}
-
-/// Compares kinds of work beside a load, on one cluster that has `feature`.
-fn shared(
-    name: &str,
-    calls: Calls,
-    nodes: &ClusterOptions,
-    feature: Feature,
-    variants: &[(&str, Beside)],
-) -> Comparison {
-    let variants = variants.iter().map(|&(name, beside)| Variant {
-        feature,
-        beside,
-        ..Variant::new(name, nodes.clone())
-    });
-    Comparison {
-        turns: Turns::Shared,
-        warmup: SHARED_WARMUP,
-        window: SHARED_WINDOW,
-        ..Comparison::new(name, Work::Calls(calls), variants.collect())
-    }
 }
 
 #[cfg(test)]

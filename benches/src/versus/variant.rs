@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use coracle_client::{Client, ErrorKind};
+use coracle_client::Client;
 use coracle_jepsen_live::cluster::slow_io::SlowIo;
-use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 
-use super::collector::Collector;
-use super::secured::{self, Certificates, GREEDY, NEVER_REACHED, QUIET};
-use crate::backup::base;
-use crate::backup::commands::{Site, new_name, rate_setting};
-use crate::cluster::{Cluster, ClusterOptions, connect_as};
+use crate::backup::commands::Site;
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
 use crate::metrics::cpu_time;
 use crate::peer::etcd::Etcd;
@@ -39,58 +35,26 @@ pub(super) struct Variant {
     pub(super) name: String,
     /// The program, its settings and the cluster's size.
     pub(super) nodes: ClusterOptions,
-    pub(super) feature: Feature,
-    pub(super) beside: Beside,
+    pub(super) store: Store,
     /// Number of clients. PostgreSQL needs one, which is a connection, for each caller.
     pub(super) clients: usize,
     /// For cold data, the time that a read from disk takes. The servers then have little memory.
     pub(super) read_delay: Option<Duration>,
 }
 
-/// What a variant's servers have from their start.
+/// The system that a variant runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Feature {
-    /// Nothing beyond the settings.
-    Plain,
-    /// Three nodes of etcd in place of Coracle.
+pub(super) enum Store {
+    Coracle,
+    /// Three nodes of etcd.
     Etcd,
-    /// A primary of PostgreSQL with two standbys in place of Coracle.
+    /// A primary of PostgreSQL with two standbys.
     Postgres,
-    /// Enforced grants and a rate limit that is never reached, in plain text.
-    Policy,
-    /// The same policy, over TLS with a client certificate.
-    Tls,
-    /// TLS, and enforced grants to a quiet and a greedy principal.
-    Tenants,
-    /// The change log, or none.
-    ChangeLog(bool),
-    /// Traces of 1 % of the requests.
-    Tracing,
-    /// A continuous backup.
-    ContinuousBackup,
-    /// A `backup.rate`, and so much data that a base outlasts a turn of this length.
-    Data { rate: u64, turn: Duration },
-}
-
-/// Work that runs beside the load during each turn.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Beside {
-    Nothing,
-    /// One watch of all keys, which must receive exactly one change per put.
-    Watch,
-    /// The greedy principal of [`Feature::Tenants`]. If it has a limit on its operations per
-    /// second, the quiet one has a limit too, and thus its own queue.
-    Greedy(Option<u64>),
-    /// The upload of a base of [`Feature::Data`].
-    Base,
 }
 
 /// A variant's servers. Dropping it kills them and removes their data.
 pub(super) struct Running {
     pub(super) servers: Servers,
-    pub(super) certificates: Option<Certificates>,
-    feature: Feature,
-    collector: Option<Collector>,
 }
 
 /// The processes of a system, and the load's connections to them.
@@ -110,76 +74,49 @@ pub(super) enum Link {
 
 impl Variant {
     pub(super) fn new(name: impl Into<String>, nodes: ClusterOptions) -> Variant {
-        let (feature, beside) = (Feature::Plain, Beside::Nothing);
-        Variant { name: name.into(), nodes, feature, beside, clients: CLIENTS, read_delay: None }
+        Variant {
+            name: name.into(),
+            nodes,
+            store: Store::Coracle,
+            clients: CLIENTS,
+            read_delay: None,
+        }
     }
 
     /// Returns etcd, on the disk of `nodes`.
     pub(super) fn etcd(nodes: &ClusterOptions) -> Variant {
-        Variant { feature: Feature::Etcd, ..Variant::new(ETCD, nodes.clone()) }
+        Variant { store: Store::Etcd, ..Variant::new(ETCD, nodes.clone()) }
     }
 
     /// Returns PostgreSQL, on the disk of `nodes`.
     pub(super) fn postgres(nodes: &ClusterOptions) -> Variant {
-        Variant { feature: Feature::Postgres, ..Variant::new("PostgreSQL", nodes.clone()) }
+        Variant { store: Store::Postgres, ..Variant::new("PostgreSQL", nodes.clone()) }
     }
 
-    /// Starts the servers, and turns their feature on.
+    /// Starts the servers, and connects to them.
     pub(super) async fn start(&self, site: &Site<'_>) -> Result<Running, Failure> {
-        let (feature, mut nodes) = (self.feature, site.allow(&self.nodes));
-        let (mut certificates, mut collector) = (None::<Certificates>, None::<Collector>);
-        match feature {
-            Feature::Etcd => {
+        let mut nodes = site.allow(&self.nodes);
+        let servers = match self.store {
+            Store::Coracle => {
+                if self.read_delay.is_some() {
+                    nodes = ClusterOptions { has_slow_io: true, ..nodes.with_setting(COLD_BUDGET) };
+                }
+                let cluster = Cluster::start(&nodes).await?;
+                let clients = connect(&cluster.addresses(), self.clients)?;
+                Servers::Coracle(Box::new(cluster), clients)
+            }
+            Store::Etcd => {
                 let etcd = Etcd::start(&nodes.dir).await?;
                 let connections = etcd.connect(CONNECTIONS)?;
-                let servers = Servers::Etcd(etcd, connections);
-                return Ok(Running { servers, certificates, feature, collector });
+                Servers::Etcd(etcd, connections)
             }
-            Feature::Postgres => {
+            Store::Postgres => {
                 let postgres = Postgres::start(&nodes.dir, self.read_delay.is_some()).await?;
                 let connections = postgres.connect(self.clients).await?;
-                let servers = Servers::Postgres(Box::new(postgres), connections);
-                return Ok(Running { servers, certificates, feature, collector });
+                Servers::Postgres(Box::new(postgres), connections)
             }
-            Feature::Tls | Feature::Tenants => {
-                let made = Certificates::create(&nodes.program, &nodes.dir, &[QUIET, GREEDY]).await;
-                nodes.credentials = Some(certificates.insert(made?).node());
-            }
-            Feature::ChangeLog(has_log) => {
-                nodes.settings.push(format!("test.change_log={has_log}"));
-            }
-            Feature::Tracing => {
-                nodes.variables = collector.insert(Collector::start().await?).variables();
-            }
-            Feature::Data { rate, .. } => nodes.settings.push(rate_setting(rate)),
-            Feature::Plain | Feature::Policy | Feature::ContinuousBackup => {}
-        }
-        if self.read_delay.is_some() {
-            nodes = ClusterOptions { has_slow_io: true, ..nodes.with_setting(COLD_BUDGET) };
-        }
-        let cluster = Cluster::start(&nodes).await?;
-        let credentials = certificates.as_ref().map(|all| all.client(QUIET));
-        let connect = || connect_as(&cluster.addresses(), credentials.as_deref());
-        match feature {
-            Feature::Policy | Feature::Tls => {
-                secured::set_limit(cluster.client(), QUIET, "anyone", Some(NEVER_REACHED)).await?;
-                secured::enforce(cluster.client(), "anyone").await?;
-                secured::check_enforced(connect()?).await?;
-            }
-            Feature::Tenants => {
-                secured::enforce(cluster.client(), "cert:*").await?;
-                secured::check_enforced(connect()?).await?;
-            }
-            Feature::ContinuousBackup => {
-                site.back_up(&cluster, &new_name(), &["--continuous"]).await?;
-            }
-            Feature::Data { rate, turn } => base::load(site, &cluster, rate, turn).await?,
-            Feature::Plain | Feature::Etcd | Feature::Postgres => {}
-            Feature::ChangeLog(_) | Feature::Tracing => {}
-        }
-        let clients = (0..self.clients).map(|_| connect()).collect::<Result<_, Failure>>()?;
-        let servers = Servers::Coracle(Box::new(cluster), clients);
-        Ok(Running { servers, certificates, feature, collector })
+        };
+        Ok(Running { servers })
     }
 }
 
@@ -238,8 +175,7 @@ impl Running {
         pids.into_iter().map(Some).map(cpu_time).sum()
     }
 
-    /// Stops the servers. Fails unless their feature had its effect, because two equal variants
-    /// would show that it costs nothing.
+    /// Stops the servers. Fails if one has ended by itself, or if a slow disk delayed no read.
     pub(super) async fn stop(self) -> Result<(), Failure> {
         if self.delayed_reads()? == Some(0) {
             return Err(Failure::new("no read was delayed: pass a dynamically linked --program"));
@@ -251,24 +187,8 @@ impl Running {
         };
         // Two nodes would still answer, and at a lower cost.
         cluster.check_running()?;
-        if let Feature::ChangeLog(has_log) = self.feature {
-            // Only now, because an open watch costs time.
-            check_log(&clients[0], has_log).await?;
-        }
         join_all(clients.into_iter().map(Client::close)).await;
         cluster.stop().await;
-        self.collector.as_ref().map_or(Ok(()), Collector::check)
-    }
-}
-
-async fn check_log(client: &Client, has_log: bool) -> Result<(), Failure> {
-    let serves_watches = match client.watch(..).stream().try_next().await {
-        Ok(_) => true,
-        Err(error) if error.kind() == ErrorKind::Unsupported => false,
-        Err(error) => return Err(Failure::new(format!("open a watch: {error}"))),
-    };
-    match serves_watches == has_log {
-        true => Ok(()),
-        false => Err(Failure::new(format!("the nodes ignore test.change_log={has_log}"))),
+        Ok(())
     }
 }

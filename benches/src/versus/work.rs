@@ -105,7 +105,6 @@ pub(super) struct Target {
 pub(super) struct Done {
     /// All operations that the CPU times cover. A command's records have no latencies.
     pub(super) all: Tally,
-    pub(super) gets: Tally,
     pub(super) puts: Tally,
     /// Operations that succeeded within `took`.
     pub(super) answered: u64,
@@ -243,7 +242,6 @@ impl Target {
             Work::Calls(calls) => {
                 let opts = calls.options(&self.system, window);
                 let tallies = load::run(&self.system, &calls.workload()?, opts).await?;
-                done.gets.add(&tallies.of(OpKind::Get));
                 done.puts.add(&tallies.of(OpKind::Put));
                 all.add(&tallies.all());
                 (all.ok, began.elapsed())

@@ -10,7 +10,7 @@ use coracle_client::{Client, Event};
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
@@ -26,11 +26,8 @@ const OPENING_MAX: usize = 64;
 /// Longest wait for a watch to open, or for changes that are due. Beyond it the run fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Interval at which a wait for a number of changes counts them.
-const POLL: Duration = Duration::from_millis(1);
-
 /// The connections to a system, which its watches use in turn.
-pub(crate) enum Source {
+pub(super) enum Source {
     Coracle(Vec<Client>),
     Etcd(Vec<Kv>),
 }
@@ -39,7 +36,7 @@ pub(crate) enum Source {
 type Counts = BoxStream<'static, Result<u64, String>>;
 
 /// Open watches. Dropping it closes them.
-pub(crate) struct Readers {
+pub(super) struct Readers {
     /// A task ends only with its watch, and returns the reason.
     tasks: JoinSet<String>,
     /// Changes received by each watch.
@@ -50,17 +47,17 @@ pub(crate) struct Readers {
 
 impl Source {
     /// Creates clients for watches, apart from the writers'.
-    pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Source, Failure> {
+    pub(super) fn of_cluster(cluster: &Cluster) -> Result<Source, Failure> {
         connect(&cluster.addresses(), CONNECTIONS).map(Source::Coracle)
     }
 
     /// Opens such connections to etcd.
-    pub(crate) fn of_etcd(etcd: &Etcd) -> Result<Source, Failure> {
+    pub(super) fn of_etcd(etcd: &Etcd) -> Result<Source, Failure> {
         etcd.connect(CONNECTIONS).map(Source::Etcd)
     }
 
     /// Opens one watch per prefix, and waits until all are open.
-    pub(crate) async fn open(&self, prefixes: Vec<Bytes>) -> Result<Readers, Failure> {
+    pub(super) async fn open(&self, prefixes: Vec<Bytes>) -> Result<Readers, Failure> {
         let opening = prefixes.into_iter().enumerate().map(|(at, prefix)| async move {
             let opened = timeout(PATIENCE, self.open_one(at, prefix)).await;
             opened.map_err(|elapsed| elapsed.to_string())?
@@ -110,7 +107,7 @@ impl Readers {
     }
 
     /// Returns the changes that all watches together have received. Fails if one has ended.
-    pub(crate) fn changes(&mut self) -> Result<u64, Failure> {
+    pub(super) fn changes(&mut self) -> Result<u64, Failure> {
         if let Some(ended) = self.tasks.try_join_next() {
             let reason = ended.map_err(Failure::of("read a watch"))?;
             return Err(Failure::new(format!("a watch ended: {reason}")));
@@ -118,25 +115,9 @@ impl Readers {
         Ok(self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum())
     }
 
-    /// Waits until the watches together have received `wanted` changes, and returns their number.
-    pub(crate) async fn wait_for(&mut self, wanted: u64) -> Result<u64, Failure> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let changes = self.changes()?;
-            if changes >= wanted {
-                return Ok(changes);
-            }
-            if Instant::now() >= deadline {
-                let text = format!("only {changes} of {wanted} changes arrived in {PATIENCE:?}");
-                return Err(Failure::new(text));
-            }
-            sleep(POLL).await;
-        }
-    }
-
     /// Waits for one change on every watch, and returns the times of their arrival. Call it after
     /// every write.
-    pub(crate) async fn arrivals(&mut self) -> Result<Vec<Instant>, Failure> {
+    pub(super) async fn arrivals(&mut self) -> Result<Vec<Instant>, Failure> {
         let (mut times, wanted) = (Vec::new(), self.counts.len());
         while times.len() < wanted {
             let Ok(Some(time)) = timeout(PATIENCE, self.arrivals.recv()).await else {
@@ -150,7 +131,7 @@ impl Readers {
     }
 
     /// Closes the watches.
-    pub(crate) async fn close(mut self) {
+    pub(super) async fn close(mut self) {
         self.tasks.shutdown().await;
     }
 }
@@ -183,16 +164,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_missing_change_fails_the_run() {
         let mut readers = Readers::start(vec![watch(vec![Ok(0), Ok(3)]), watch(vec![Ok(0)])]);
-        assert_eq!(readers.wait_for(3).await.unwrap(), 3);
         let failure = readers.arrivals().await.unwrap_err();
         assert_eq!(failure.to_string(), "a change reached only 1 of 2 watches");
-        let failure = readers.wait_for(4).await.unwrap_err();
-        assert!(failure.to_string().starts_with("only 3 of 4 changes"), "{failure}");
+        assert_eq!(readers.changes().unwrap(), 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_watch_that_ends_fails_the_run() {
-        let mut readers = Readers::start(vec![watch(vec![Ok(1), Err("gone".to_owned())])]);
-        assert_eq!(readers.wait_for(2).await.unwrap_err().to_string(), "a watch ended: gone");
+        let mut readers = Readers::start(vec![watch(vec![Err("gone".to_owned())])]);
+        tokio::time::sleep(PATIENCE).await;
+        assert_eq!(readers.changes().unwrap_err().to_string(), "a watch ended: gone");
     }
 }
