@@ -41,46 +41,55 @@ fn described(contents: &Contents) -> String {
     )
 }
 
-/// Renders the table, with one row per fault.
+/// Renders the table, with one row per fault. Below it stand the lost writes, and the faults that
+/// did not strike every time.
 pub(super) fn summary(contents: &Contents) -> String {
-    let mut text = "| name | fault | times | no reads for (ms): p50 / p99 / max | \
-                    no writes for (ms): p50 / p99 / max | acknowledged and lost |\n\
-                    |---|---|---|---|---|---|\n"
+    let mut text = "| name | fault | no reads, ms: p50 / max | no writes, ms: p50 / max |\n\
+                    |---|---|--:|--:|\n"
         .to_owned();
+    let (mut notes, mut all_lost) = (String::new(), 0);
     for kind in KINDS.iter().filter(|kind| contents.opened.faults.iter().any(|it| it == kind.name))
     {
         let of = |struck: InjectionStatus| {
             let rounds = contents.rounds.iter().filter(move |round| round.fault == kind.name);
             rounds.filter(move |round| round.struck == struck)
         };
-        let mut times = of(InjectionStatus::Installed).count().to_string();
+        let mut remarks = String::new();
         for (struck, word) in [
             (InjectionStatus::Skipped, "skipped"),
             (InjectionStatus::Indeterminate, "indeterminate"),
         ] {
             let count = of(struck).count();
             if count > 0 {
-                times.push_str(&format!(", {count} {word}"));
+                remarks.push_str(&format!(", {count} {word}"));
             }
         }
         let quantiles = |ms: fn(&Round) -> f64| {
             let all: Vec<Duration> =
                 of(InjectionStatus::Installed).map(|round| millis(ms(round))).collect();
-            let Quantiles { p50, p99, max } = Quantiles::of(&all);
-            let [p50, p99, max] = [p50, p99, max].map(|it| it.as_millis());
-            format!("{p50} / {p99} / {max}")
+            let Quantiles { p50, max, .. } = Quantiles::of(&all);
+            let [p50, max] = [p50, max].map(|it| it.as_millis());
+            format!("{p50} / {max}")
         };
         let lost: u64 =
             contents.closed.iter().filter_map(|closed| closed.lost.get(kind.name)).sum();
+        all_lost += lost;
+        if lost > 0 {
+            remarks.push_str(&format!(", {lost} acknowledged and lost"));
+        }
+        if !remarks.is_empty() {
+            let struck = of(InjectionStatus::Installed).count();
+            notes.push_str(&format!("- `{}`: {struck} times{remarks}\n", kind.name));
+        }
         text.push_str(&format!(
-            "| `{}` | {} | {times} | {} | {} | {lost} |\n",
+            "| `{}` | {} | {} | {} |\n",
             kind.name,
             kind.about,
             quantiles(|round| round.reads_ms),
             quantiles(|round| round.writes_ms),
         ));
     }
-    text
+    format!("{text}\nAcknowledged and lost: {all_lost}.\n{notes}")
 }
 
 /// Renders the paragraph on the guarantee for stalled disks.
@@ -116,8 +125,10 @@ mod tests {
         let lost = [("crash".to_owned(), 3)].into();
         let closed = vec![Closed { lost, operations: 9, ..Closed::default() }];
         let page = described(&Contents { opened: opened(), rounds, closed });
-        let row = "| 2, 1 indeterminate | 300 / 400 / 400 | 600 / 800 / 800 | 3 |\n";
+        let row = "| 300 / 400 | 600 / 800 |\n";
         assert!(page.contains("\n| `crash` | ") && page.contains(row), "{page}");
+        let note = "- `crash`: 2 times, 1 indeterminate, 3 acknowledged and lost\n";
+        assert!(page.contains("Acknowledged and lost: 3.") && page.contains(note), "{page}");
         assert!(page.contains("max 1200.0 ms"), "{page}");
     }
 }
