@@ -1,5 +1,5 @@
 //! Measures what an ordinary application gets: latency and cores at fixed rates from many small
-//! clients, and the cost of lone calls and of an idle cluster.
+//! clients, and the cost of an idle cluster.
 
 use std::time::{Duration, Instant};
 
@@ -17,9 +17,9 @@ use crate::results::{Quantile, Results};
 use crate::rounds::{self, KEYSPACE, RoundsOptions, announced, order};
 use crate::workload::Mix;
 
-/// Offered calls per second. 0 stands for one caller that waits for each answer.
-const RATES: [u64; 3] = [1_000, 10_000, 0];
-/// The mixes, each with its percentage of gets. A lone caller runs only the first two.
+/// Offered calls per second.
+const RATES: [u64; 2] = [1_000, 10_000];
+/// The mixes, each with its percentage of gets.
 const MIXES: [(&str, u32); 3] = [("gets", 100), ("puts", 0), ("mixed", 90)];
 /// Client instances, which share no connections.
 const CLIENTS: usize = 100;
@@ -56,7 +56,7 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         for &load in order(&loads, round) {
             let row = target.turn(load, &mut results).await?;
             progress(&format!("{}: {:.0}/s", row.name, row.per_second));
-            if !load.is_reached(&row) {
+            if !load.is_reached(row.per_second) {
                 // Overload may leave compactions, moved leaders and split shards behind.
                 target.cluster.stop().await;
                 target = Target::start(&nodes).await?;
@@ -75,8 +75,9 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
 }
 
 fn loads_at(rate: u64) -> impl Iterator<Item = Load> {
-    let mixes = MIXES.into_iter().take(if rate == 0 { 2 } else { MIXES.len() });
-    mixes.flat_map(move |mix| [false, true].map(|is_plain| Load { rate, mix, is_plain }))
+    MIXES
+        .into_iter()
+        .flat_map(move |mix| [false, true].map(|is_plain| Load { rate, mix, is_plain }))
 }
 
 impl Load {
@@ -85,18 +86,15 @@ impl Load {
     }
 
     fn calls(self) -> String {
-        match self.rate {
-            0 => format!("lone {}", self.mix.0),
-            rate => format!("{rate} {}", self.mix.0),
-        }
+        format!("{} {}", self.rate, self.mix.0)
     }
 
     fn cell(self) -> String {
         format!("{}, {}", self.calls(), self.client())
     }
 
-    fn is_reached(self, row: &Row) -> bool {
-        row.per_second >= self.rate as f64 * REACHED_MIN
+    fn is_reached(self, per_second: f64) -> bool {
+        per_second >= self.rate as f64 * REACHED_MIN
     }
 }
 
@@ -113,12 +111,11 @@ impl Target {
     /// Runs a load on new clients, records its costs, and returns its row.
     async fn turn(&self, load: Load, results: &mut Results) -> Result<Row, Failure> {
         let (rate, cell) = (load.rate, load.cell());
-        let (count, callers) =
-            if rate == 0 { (1, 1) } else { (CLIENTS, CLIENTS * CALLERS_PER_CLIENT) };
+        let callers = CLIENTS * CALLERS_PER_CLIENT;
         let (nodes, checker) = (self.cluster.addresses(), self.system.checker.clone());
-        let clients = if load.is_plain { Vec::new() } else { connect(&nodes, count)? };
+        let clients = if load.is_plain { Vec::new() } else { connect(&nodes, CLIENTS)? };
         let mut system = match load.is_plain {
-            true => System::from_unary(&nodes, count, checker)?,
+            true => System::from_unary(&nodes, CLIENTS, checker)?,
             false => System::from_clients(&clients, KEYSPACE, checker),
         };
         system.callers = self.system.callers.clone();
@@ -127,19 +124,17 @@ impl Target {
         // A separate run, so that neither its backlog nor its processor time counts.
         let warmup = load::run(&system, &workload, opts(WARMUP)).await?;
 
-        let (pids, own) = (self.cluster.pids(), [std::process::id()]);
-        let (servers_before, own_before) = (ThreadTimes::read(&pids)?, ThreadTimes::read(&own)?);
+        let pids = self.cluster.pids();
+        let servers_before = ThreadTimes::read(&pids)?;
         let began = Instant::now();
         let tallies = load::run(&system, &workload, opts(WINDOW)).await?;
         let took = began.elapsed();
-        let own_time = ThreadTimes::read(&own)?.since(&own_before);
         let servers_time = ThreadTimes::read(&pids)?.since(&servers_before);
         join_all(clients.into_iter().map(Client::close)).await;
 
         let tally = tallies.all();
         for (name, figure) in [
             ("servers", servers_time.div_duration_f64(took)),
-            ("clients", own_time.div_duration_f64(took)),
             ("µs", servers_time.as_secs_f64() * 1e6 / tally.ok as f64),
         ] {
             results.record_figure(&format!("{cell}/{name}"), figure);
@@ -156,8 +151,7 @@ impl Target {
 }
 
 fn table(results: &Results, loads: &[Load]) -> String {
-    let heading =
-        ["calls", "client", "answered", "p50", "p99", "servers' cores", "clients' cores", "µs"];
+    let heading = ["calls", "client", "p50, ms", "p99, ms", "servers' cores", "µs"];
     let rows: Vec<Vec<String>> = loads.iter().map(|load| table_row(results, *load)).collect();
     let (table, idle) = (page::table(&heading, 2, &rows), results.rate("idle").unwrap_or_default());
     format!("{table}\nThe idle servers use {idle:.3} cores.\n{}", results.failures_text())
@@ -165,22 +159,13 @@ fn table(results: &Results, loads: &[Load]) -> String {
 
 fn table_row(results: &Results, load: Load) -> Vec<String> {
     let cell = load.cell();
-    let (rate, rounds) = (results.shown(&cell), results.of(&cell).len());
-    let missed = results.of(&cell).iter().filter(|row| !load.is_reached(row)).count();
-    let [p50, p99] = [Quantile::P50, Quantile::P99].map(|it| results.shown_latency(&cell, it));
-    let outcome = if load.rate == 0 {
-        // `report` publishes the speed of lone calls, beside that of etcd.
-        [NONE; 3].map(str::to_owned)
-    } else if missed == 0 {
-        [rate, p50, p99]
-    } else if missed * 2 < rounds {
-        [format!("{rate} (not reached in {missed} of {rounds} rounds)"), p50, p99]
-    } else {
-        [format!("{rate} (not reached)"), NONE.to_owned(), NONE.to_owned()]
+    let outcome = match results.rate(&cell).is_some_and(|rate| load.is_reached(rate)) {
+        true => [Quantile::P50, Quantile::P99].map(|it| results.shown_latency(&cell, it)),
+        false => [format!("only {}/s", results.shown(&cell)), NONE.to_owned()],
     };
     let mut row = vec![load.calls(), load.client().to_owned()];
     row.extend(outcome);
-    row.extend(["servers", "clients", "µs"].map(|name| results.shown(&format!("{cell}/{name}"))));
+    row.extend(["servers", "µs"].map(|name| results.shown(&format!("{cell}/{name}"))));
     row
 }
 
@@ -192,9 +177,9 @@ mod tests {
     fn a_rate_that_is_not_reached_has_no_latencies() {
         let load = Load { rate: 1_000, mix: MIXES[0], is_plain: true };
         for (rates, shown) in [
-            ([999.0, 998.0, 990.0], "998 | 2.00 s"),
-            ([999.0, 998.0, 600.0], "998 (not reached in 1 of 3 rounds) | 2.00 s"),
-            ([999.0, 700.0, 600.0], "700 (not reached) | – | – |"),
+            ([999.0, 998.0, 990.0], "2000 | 2000"),
+            ([999.0, 998.0, 600.0], "2000 | 2000"),
+            ([999.0, 700.0, 600.0], "only 700/s | – |"),
         ] {
             let (mut results, latencies) = (Results::default(), [Duration::from_secs(2); 4]);
             for rate in rates {

@@ -2,7 +2,6 @@
 
 mod streams;
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use crate::binding::{Binding, System};
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, read_all};
+use crate::page;
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::systems::{ComparedSystems, SHARDS, SystemsOptions, cluster_options, preload};
@@ -54,8 +54,8 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// Options of the overload benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Overload {
-    /// Rounds of peak, overload and peak for Coracle's own clients; others get one. Compactions
-    /// come in bursts and hit the phases unevenly.
+    /// Rounds of peak, overload and peak for each kind of caller. Compactions come in bursts and
+    /// hit the phases unevenly.
     pub rounds: usize,
     /// Measurement time per phase.
     pub window: Duration,
@@ -105,7 +105,7 @@ impl Overload {
             with_timeouts(etcd_callers, etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd));
         let subject =
             Subject { cells: ETCD, system, pids: etcd.pids(), cluster: None, streams: None };
-        Overload { rounds: 1, ..self }.measure(subject, workload, results, progress).await
+        self.measure(subject, workload, results, progress).await
     }
 
     async fn measure_coracle(
@@ -135,9 +135,7 @@ impl Overload {
             return Ok(());
         }
         let plain = System::from_unary(&cluster.addresses(), CLIENTS, loaded.checker.clone())?;
-        Overload { rounds: 1, ..self }
-            .measure(subject(PLAIN, plain, None), workload, results, progress)
-            .await
+        self.measure(subject(PLAIN, plain, None), workload, results, progress).await
     }
 
     /// Measures the cells `before`, `during` and `after`, and the nodes' memory. Skipped without
@@ -231,36 +229,20 @@ fn with_timeouts(system: &System, bindings: impl IntoIterator<Item = Binding>) -
     System { bindings, ..system.clone() }
 }
 
-/// Returns the goodput of a phase as a share of the peak. A peak with failed calls is an overload
-/// itself, which any goodput would match, so it gives none.
-fn share(results: &Results, cells: &str, phase: &str) -> Option<f64> {
-    let before = format!("{cells}/before");
-    results.ratio(&format!("{cells}/{phase}"), &before).filter(|_| results.failed(&before) == 0)
-}
-
-/// Describes the measured callers in Markdown; `None` if there are none.
+/// Renders the median rates of the successful calls; `None` if no callers were measured.
 pub fn text(results: &Results) -> Option<String> {
-    let mut rows = String::new();
+    let mut rows = Vec::new();
     for (label, cells) in
         [("Coracle's client", OWN), ("Coracle, plain gRPC", PLAIN), ("etcd", ETCD)]
     {
-        let Some(peak) = results.rate(&format!("{cells}/before")) else { continue };
-        let percent = |share: f64| format!("{:.0} %", share * 100.0);
-        let [during, after] = ["during", "after"]
-            .map(|phase| share(results, cells, phase).map_or("–".to_owned(), percent));
-        let _ = writeln!(rows, "| {label} | {} | {during} | {after} |", report::rate(peak));
+        if !results.of(&format!("{cells}/before")).is_empty() {
+            let rates =
+                ["before", "during", "after"].map(|it| results.shown(&format!("{cells}/{it}")));
+            rows.push([label.to_owned()].into_iter().chain(rates).collect());
+        }
     }
-    (!rows.is_empty()).then(|| {
-        format!(
-            "The servers are held to {CORES} cores. {CLIENTS} separate clients send as many gets \
-             as puts, with a timeout of {TIMEOUT:?}. They find their peak by doubling \
-             {CALLERS_MIN} callers while that pays, and then offer {EXCESS} times as much. \
-             Goodput counts the calls that succeed, as a share of that peak. Plain gRPC and etcd \
-             have one round, without retries.\n\n\
-             | callers | peak per second | goodput in overload | goodput {PAUSE:?} after it |\n\
-             |---|--:|--:|--:|\n{rows}"
-        )
-    })
+    let heading = ["calls per s", "before", "during", "after"];
+    (!rows.is_empty()).then(|| page::table(&heading, 1, &rows))
 }
 
 #[cfg(test)]
@@ -268,16 +250,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_caller_is_compared_with_its_own_peak() {
+    fn each_measured_kind_of_caller_has_its_median_rates() {
         let mut results = Results::default();
         assert_eq!(text(&results), None);
         for (cells, rates) in [(OWN, [1_000.0, 800.0, 990.0]), (ETCD, [500.0, 50.0, 450.0])] {
             for (phase, rate) in ["before", "during", "after"].into_iter().zip(rates) {
-                results.record_figure(&format!("{cells}/{phase}"), rate);
+                for factor in [3.0, 1.0, 0.5] {
+                    results.record_figure(&format!("{cells}/{phase}"), rate * factor);
+                }
             }
         }
-        let rows = "| Coracle's client | 1000 | 80 % | 99 % |\n| etcd | 500 | 10 % | 90 % |\n";
-        let text = text(&results).unwrap();
+        let rows = "|Coracle'sclient|1000|800|990|\n|etcd|500|50.0|450|\n";
+        let text = text(&results).unwrap().replace(' ', "");
         assert!(text.ends_with(rows), "{text}");
     }
 }

@@ -20,7 +20,7 @@ use crate::versus;
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The rows of the table `peers`: label, and start of the cells.
-const PEERS: [(&str, &str); 17] = [
+const PEERS: [(&str, &str); 12] = [
     ("bulk gets", "batch get"),
     ("bulk puts", "batch put"),
     ("concurrent gets", "get"),
@@ -29,14 +29,9 @@ const PEERS: [(&str, &str); 17] = [
     ("plain puts", "unary put"),
     ("lone gets", "one get"),
     ("lone puts", "one put"),
-    ("paced gets", "half get"),
-    ("paced puts", "half put"),
     ("YCSB A", "ycsb a"),
     ("YCSB B", "ycsb b"),
-    ("YCSB C", "ycsb c"),
-    ("YCSB D", "ycsb d"),
     ("YCSB E", "ycsb e"),
-    ("YCSB F", "ycsb f"),
     ("scan, MB", "scan"),
 ];
 
@@ -129,7 +124,7 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         }
     }
     if runs(Part::Idle) {
-        suite::idle(&opts, timing.idle, &mut results, progress).await?;
+        suite::idle(&opts, timing, &mut results, progress).await?;
         page.publish("idle", &idle(&results))?;
     }
     if runs(Part::Postgres) {
@@ -141,14 +136,18 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
 fn peers(results: &Results) -> String {
     let rows = PEERS.map(|(label, load)| {
         let [ours, etcd, valkey] = ["coracle", "etcd", "valkey"].map(|it| format!("{load}/{it}"));
-        let mut row = vec![label.to_owned()];
-        for cell in [ours, etcd] {
-            row.extend([results.shown(&cell), results.shown_latency(&cell, Quantile::P99)]);
-        }
-        row.push(results.shown(&valkey));
-        row
+        let range = results.ratio_range(&ours, &etcd);
+        let range = range.map(|(low, high)| [low, high].map(report::rate).join("–"));
+        vec![
+            label.to_owned(),
+            results.shown(&ours),
+            results.shown_latency(&ours, Quantile::P99),
+            results.shown(&etcd),
+            range.unwrap_or_else(|| NONE.to_owned()),
+            results.shown(&valkey),
+        ]
     });
-    page::table(&["per second", "Coracle", "p99", "etcd", "p99", "Valkey"], 1, &rows)
+    page::table(&["per second", "Coracle", "p99, ms", "etcd", "× etcd", "Valkey"], 1, &rows)
 }
 
 fn limits(results: &Results) -> String {
@@ -181,6 +180,10 @@ mod tests {
         for (cell, figure) in [
             ("batch get/coracle", 300.0),
             ("batch get/valkey", 900.0),
+            ("put/coracle", 600.0),
+            ("put/coracle", 400.0),
+            ("put/etcd", 100.0),
+            ("put/etcd", 200.0),
             ("idle 16/memory", 70.0),
             ("idle 64/memory", 142.0),
         ] {
@@ -188,6 +191,7 @@ mod tests {
         }
         let text = (peers(&results) + &idle(&results)).replace(' ', "");
         assert!(text.contains("|bulkgets|300|–|–|–|900|"), "{text}");
+        assert!(text.contains("|concurrentputs|500|–|150|2.00–6.00|–|"), "{text}");
         assert!(text.ends_with("|16|–|70.0|–|\n|64|–|142|0.50|\n"), "{text}");
     }
 }

@@ -116,15 +116,24 @@ impl Results {
         median.map(Duration::from_secs_f64)
     }
 
-    /// Returns the median of the per-round ratios between two cells' rates.
+    /// Returns the ratio of two cells' median rates, which a reader can compute from a table.
     pub fn ratio(&self, cell: &str, by: &str) -> Option<f64> {
-        self.ratio_spread(cell, by).map(|spread| spread.median)
+        Some(self.rate(cell)? / self.rate(by)?).filter(|ratio| ratio.is_finite())
     }
 
-    /// Like [`Results::ratio`], with the quartiles.
+    /// Returns the least and the greatest of the per-round ratios between two cells' rates.
+    pub fn ratio_range(&self, cell: &str, by: &str) -> Option<(f64, f64)> {
+        let ratios = self.ratios(cell, by).filter(|ratio| ratio.is_finite());
+        ratios.map(|ratio| (ratio, ratio)).reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)))
+    }
+
+    /// Returns the median and the quartiles of those ratios.
     pub fn ratio_spread(&self, cell: &str, by: &str) -> Option<Spread> {
-        let pairs = self.of(cell).iter().zip(self.of(by));
-        Spread::of(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
+        Spread::of(self.ratios(cell, by).collect())
+    }
+
+    fn ratios(&self, cell: &str, by: &str) -> impl Iterator<Item = f64> {
+        self.of(cell).iter().zip(self.of(by)).map(|(row, by)| row.per_second / by.per_second)
     }
 
     /// Formats the median rate or figure of a cell for a table.
@@ -132,10 +141,10 @@ impl Results {
         self.rate(cell).map_or(NONE.to_owned(), report::rate)
     }
 
-    /// Formats the median of a latency quantile for a table. A plain figure has no latencies.
+    /// Formats the median of a latency quantile in milliseconds. A plain figure has no latencies.
     pub fn shown_latency(&self, cell: &str, quantile: Quantile) -> String {
         let latency = self.latency(cell, quantile).filter(|latency| !latency.is_zero());
-        latency.map_or(NONE.to_owned(), report::duration)
+        latency.map_or(NONE.to_owned(), |latency| report::rate(latency.as_secs_f64() * 1e3))
     }
 
     /// Returns the number of a cell's failed operations in all rounds.
@@ -196,6 +205,7 @@ mod tests {
         }
         assert_eq!(results.rate("get/ours"), Some(40.0));
         assert_eq!(results.ratio("get/ours", "get/theirs"), Some(4.0));
+        assert_eq!(results.ratio_range("get/ours", "get/theirs"), Some((2.0, 10.0)));
         assert_eq!(results.ratio("get/ours", "none"), None);
     }
 

@@ -74,11 +74,12 @@ async fn compare_sizes(
         let cluster = ClusterOptions { nodes, shards, ..base.clone() };
         measure(&cluster, share, window, &mut results, progress).await?;
     }
+    eprint!("{}", results.failures_text());
     results.check_responses()?;
     Ok(table(&results))
 }
 
-/// Compares the larger clusters with the smallest within each round, and lists the failures.
+/// Compares the larger clusters' medians with the smallest's, and counts all rounds' failed calls.
 fn table(results: &Results) -> String {
     let rows = NODES.map(|nodes| {
         let mut row = vec![nodes.to_string()];
@@ -88,10 +89,12 @@ fn table(results: &Results) -> String {
             let rise = rise.map_or(NONE.to_owned(), report::rate);
             row.extend([results.shown(&name), rise, results.shown(&format!("{name}/percent"))]);
         }
+        let failed: u64 = LOADS.iter().map(|(load, _)| results.failed(&cell(load, nodes))).sum();
+        row.push(failed.to_string());
         row
     });
-    let heading = ["nodes", "puts/s", "ratio", "% used", "gets/s", "ratio", "% used"];
-    page::table(&heading, 0, &rows) + &results.failures_text()
+    let heading = ["nodes", "puts/s", "ratio", "% used", "gets/s", "ratio", "% used", "failed"];
+    page::table(&heading, 0, &rows)
 }
 
 /// Measures each of [`LOADS`] on a new cluster.
@@ -141,14 +144,14 @@ mod tests {
     #[test]
     fn the_rise_and_every_failure_are_shown() {
         let mut results = Results::default();
-        for rate in [150.0, 900.0, 200.0] {
-            results.record_figure("puts of 3 nodes", 100.0);
+        // The median of the rounds' ratios would be 3.
+        for (first, rate) in [(50.0, 150.0), (100.0, 900.0), (200.0, 200.0)] {
+            results.record_figure("puts of 3 nodes", first);
             let mut row = Row::figure("puts", rate);
             row.errors.insert("TimedOut".to_owned(), 2);
             results.record("puts of 6 nodes", row);
         }
         let text = table(&results);
-        assert!(text.replace(' ', "").contains("|6|200|2.00|"), "{text}");
-        assert!(text.contains("- puts of 6 nodes: `TimedOut` (6)"), "{text}");
+        assert!(text.replace(' ', "").contains("|6|200|2.00|–|–|–|–|6|"), "{text}");
     }
 }

@@ -12,7 +12,7 @@ use crate::limit::rocksdb;
 use crate::load::{self, LoadOptions, Tallies};
 use crate::report::{Row, cores};
 use crate::results::Results;
-use crate::rounds::announced;
+use crate::rounds::{announced, turns};
 use crate::stages::{self, ClusterStats};
 use crate::systems::{ComparedSystems, SystemsOptions, cluster_options, scan};
 use crate::workload::{Distribution, Mix, OpKind, Workload, ycsb};
@@ -98,19 +98,23 @@ impl Suite<'_> {
             self.puts().await?;
             self.unary().await?;
             self.one_caller("one put", 0).await?;
-            self.half_rate().await?;
+            self.one_caller("one get", 100).await?;
             self.batches().await?;
-            for letter in ['a', 'b', 'c', 'd', 'f'] {
+            self.valkey().await?;
+            for letter in ['a', 'b'] {
                 self.ycsb(letter, self.opts(CALLERS)).await?;
             }
         }
-        self.once().await
+        self.limits().await?;
+        // Last, because its inserts change the data set.
+        for _ in 0..self.timing.rounds {
+            self.ycsb('e', self.opts(CALLERS_SCANNING)).await?;
+        }
+        Ok(())
     }
 
-    /// Measures the cells that have only one round.
-    async fn once(&mut self) -> Result<(), Failure> {
+    async fn valkey(&mut self) -> Result<(), Failure> {
         let (systems, opts) = (self.systems, self.opts(CALLERS));
-        self.one_caller("one get", 100).await?;
         for (name, reads) in [("get", 100), ("put", 0)] {
             let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let batches = LoadOptions { batch: BATCH, ..self.opts(CALLERS_WIDE / BATCH) };
@@ -118,12 +122,20 @@ impl Suite<'_> {
                 let cell = format!("{load} {name}/valkey");
                 self.cell(&cell, &systems.redis_callers, &workload, opts).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Measures the limits that have only one round. The page does not show them.
+    async fn limits(&mut self) -> Result<(), Failure> {
+        let (systems, opts) = (self.systems, self.opts(CALLERS));
+        for (name, reads) in [("get", 100), ("put", 0)] {
+            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             self.cell(&format!("unary {name}/echo"), &systems.echo_callers, &workload, opts)
                 .await?;
         }
         self.echo(OpKind::Put, &systems.workload).await?;
-        self.disk().await?;
-        self.ycsb('e', self.opts(CALLERS_SCANNING)).await
+        self.disk().await
     }
 
     fn opts(&self, callers: usize) -> LoadOptions {
@@ -262,19 +274,6 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Measures an open loop at half of etcd's peak rate.
-    async fn half_rate(&mut self) -> Result<(), Failure> {
-        let systems = self.systems;
-        for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = systems.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
-            let peak = self.results.rate(&format!("{name}/etcd")).unwrap_or(0.0);
-            let opts = LoadOptions { rate: (peak / 2.0).max(1.0) as u64, ..self.opts(CALLERS) };
-            self.cell(&format!("half {name}/etcd"), &systems.etcd_callers, &workload, opts).await?;
-            self.cell(&format!("half {name}/coracle"), &systems.coracle, &workload, opts).await?;
-        }
-        Ok(())
-    }
-
     async fn batches(&mut self) -> Result<(), Failure> {
         let systems = self.systems;
         for (name, reads) in [("put", 0), ("get", 100)] {
@@ -333,11 +332,12 @@ async fn bytes_per_second(
 /// Measures idle nodes by shard count: CPU per node and total memory.
 pub async fn idle(
     opts: &SystemsOptions,
-    window: Duration,
+    timing: Timing,
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    for shards in IDLE_SHARDS {
+    let window = timing.idle;
+    for (_, &shards) in turns(&IDLE_SHARDS, announced(timing.rounds, progress)) {
         let cluster = Cluster::start(&cluster_options(opts, IDLE_NODES, shards)).await?;
         // Let elections and leader balancing finish.
         tokio::time::sleep(window).await;

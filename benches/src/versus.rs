@@ -23,7 +23,7 @@ use crate::results::Results;
 use crate::rounds::RoundsOptions;
 use crate::suite::{CALLERS, CALLERS_SCANNING};
 use crate::workload::Mix;
-use comparison::{CLIENT, Column, Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
+use comparison::{CLIENT, Column, Comparison, Layout, P50, P99, PER_ENTRY, RATE, SERVERS};
 use presets::Preset;
 pub use queues::BacklogOptions;
 use queues::{WORKERS, Workers};
@@ -137,13 +137,13 @@ async fn publish(
 ) -> Result<(), Failure> {
     let nodes = run.cluster(3, 0)?;
     for &preset in presets {
-        let (comparisons, columns) = preset.plan(&nodes);
+        let (comparisons, layout) = preset.plan(&nodes);
         results.clear();
         for comparison in &comparisons {
             comparison.run(run.rounds(1, ROUNDS), results, progress).await?;
         }
         results.check_responses()?;
-        let mut table = comparison::table(&comparisons, &columns, results);
+        let mut table = comparison::table(&comparisons, &layout, results);
         if comparisons[0].variants[0].store == Store::Postgres {
             table += &format!("\nBeside {}.", Postgres::version());
         }
@@ -169,7 +169,7 @@ impl ProgramsOptions {
         }
         columns.extend([P50, CLIENT, PER_ENTRY].map(Column::Median));
         columns.extend(self.etcd.then_some(Column::AgainstEtcd));
-        let table = comparison::table(&comparisons, &columns, &results);
+        let table = comparison::table(&comparisons, &Layout::Stacked(columns), &results);
         print!("{}\n{}\n\n{table}", report::command(), report::machine());
         outcome.and(results.check_responses())
     }

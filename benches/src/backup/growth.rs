@@ -12,8 +12,9 @@ use super::status::mib;
 use super::usage::{UploadLimits, Usage};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::failure::Failure;
-use crate::page;
-use crate::rounds::KEYSPACE;
+use crate::page::{self, NONE};
+use crate::results::Results;
+use crate::rounds::{KEYSPACE, announced};
 
 /// Size of the whole, with and without `--quick`.
 const BYTES_QUICK: u64 = 256 << 20;
@@ -29,8 +30,12 @@ const NAME: &str = "main";
 const DELTAS_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(200);
 
-const HEADING: [&str; 7] =
-    ["run", "bound by", "MiB", "base stored", "seconds", "peak MiB", "MiB written"];
+/// Rounds, without `--quick`.
+const ROUNDS: usize = 3;
+
+/// The measured commands, and the figures of each.
+const RUNS: [&str; 3] = ["backup", "restore", "restore with deltas"];
+const FIGURES: [&str; 4] = ["MiB", "seconds", "peak MiB", "MiB written"];
 
 /// Runs the benchmark. Fails if a restored record is wrong.
 pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
@@ -40,34 +45,60 @@ pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let option = if opts.keys.is_some() { "--keys" } else { "--growth" };
     with_deltas(sets[1]).check_disk(&opts.run.dir, opts.nodes, option)?;
     let nodes = opts.run.cluster(opts.nodes, 0)?.with_setting(rate_setting(opts.rate));
-    let mut rows = Vec::new();
-    for data in sets {
-        let site = Site::create(&opts.run.dir, progress)?;
-        let (backup, base) = store(&site, &nodes, data, true).await?;
-        let paced_seconds = data.bytes() as f64 / opts.rate as f64 / opts.nodes as f64;
-        let upload = UploadLimits { paced_seconds, nodes: opts.nodes };
-        let mut runs = vec![("backup", data, backup, Some(upload))];
-        for (name, data, moment) in [
-            ("restore", data, format!("--base={}", base.version)),
-            ("restore with deltas", with_deltas(data), "--at=latest".to_owned()),
-        ] {
-            let target = Cluster::start(&site.allow(&nodes)).await?;
-            runs.push((name, data, restore(&site, &target, data, &[&moment]).await?, None));
-            target.stop().await;
-        }
-        for (name, data, usage, upload) in runs {
-            rows.push(vec![
-                name.to_owned(),
-                usage.bound(upload),
-                format!("{:.0}", mib(data.bytes())),
-                format!("{:.0}", mib(base.stored_bytes)),
-                format!("{:.1}", usage.seconds),
-                format!("{:.0}", mib(usage.servers.memory_bytes)),
-                format!("{:.0}", mib(usage.servers.written_bytes)),
-            ]);
+    let mut results = Results::default();
+    for _ in announced(opts.run.rounds(1, ROUNDS), progress) {
+        for data in sets {
+            measure(&opts, &nodes, data, &mut results, progress).await?;
         }
     }
-    opts.run.page.publish("backup", &page::table(&HEADING, 2, &rows))
+    let mut rows = Vec::new();
+    for data in sets {
+        for run in RUNS {
+            let figures = FIGURES.map(|figure| match results.rate(&cell(data, run, figure)) {
+                Some(median) if figure == "seconds" => format!("{median:.1}"),
+                Some(median) => format!("{median:.0}"),
+                None => NONE.to_owned(),
+            });
+            rows.push([run.to_owned()].into_iter().chain(figures).collect());
+        }
+    }
+    let heading: Vec<&str> = ["run"].into_iter().chain(FIGURES).collect();
+    opts.run.page.publish("backup", &page::table(&heading, 1, &rows))
+}
+
+fn cell(base: DataSet, run: &str, figure: &str) -> String {
+    format!("{} keys/{run}/{figure}", base.keys)
+}
+
+/// Records one round of [`RUNS`], and reports what bounds each.
+async fn measure(
+    opts: &BackupOptions,
+    nodes: &ClusterOptions,
+    data: DataSet,
+    results: &mut Results,
+    progress: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    let site = Site::create(&opts.run.dir, progress)?;
+    let (backup, base) = store(&site, nodes, data, true).await?;
+    progress(&format!("the base stores {:.0} MiB", mib(base.stored_bytes)));
+    let paced_seconds = data.bytes() as f64 / opts.rate as f64 / opts.nodes as f64;
+    let mut runs = vec![(data, backup, Some(UploadLimits { paced_seconds, nodes: opts.nodes }))];
+    for (data, moment) in
+        [(data, format!("--base={}", base.version)), (with_deltas(data), "--at=latest".to_owned())]
+    {
+        let target = Cluster::start(&site.allow(nodes)).await?;
+        runs.push((data, restore(&site, &target, data, &[&moment]).await?, None));
+        target.stop().await;
+    }
+    for (run, (moved, usage, upload)) in RUNS.into_iter().zip(runs) {
+        progress(&format!("{run}: bound by {}", usage.bound(upload)));
+        let (memory, written) = (usage.servers.memory_bytes, usage.servers.written_bytes);
+        let figures = [mib(moved.bytes()), usage.seconds, mib(memory), mib(written)];
+        for (name, figure) in FIGURES.into_iter().zip(figures) {
+            results.record_figure(&cell(data, run, name), figure);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the data of a base together with those of its deltas.

@@ -20,7 +20,6 @@ pub(super) const CLIENT: &str = "client's µs";
 pub(super) const P50: &str = "p50, ms";
 pub(super) const P99: &str = "p99, ms";
 pub(super) const PER_ENTRY: &str = "puts per entry";
-pub(super) const DISK_READS: &str = "disk reads";
 
 /// Variants under one load. Ratios are relative to the first. Each turn has a new cluster, so that
 /// none pays for another's heartbeats or compactions.
@@ -43,8 +42,29 @@ pub(super) enum Column {
     Median(&'static str),
     /// The median of the rounds' ratios to the first variant, and its quartiles.
     Ratio(&'static str),
+    /// The ratio of the median rate to the first variant's.
+    RatioOfMedians,
     /// The ratio of the rate to etcd's, in each round.
     AgainstEtcd,
+}
+
+/// The arrangement of a table.
+#[derive(Clone, Debug)]
+pub(super) enum Layout {
+    /// A row for each variant of each load.
+    Stacked(Vec<Column>),
+    /// A row for each load, with each column once per variant. All loads have the same variants.
+    SideBySide(Vec<Column>),
+}
+
+impl Column {
+    fn title(self) -> &'static str {
+        match self {
+            Column::Median(figure) => figure,
+            Column::Ratio(_) | Column::RatioOfMedians => "ratio",
+            Column::AgainstEtcd => "× etcd, by round",
+        }
+    }
 }
 
 impl Comparison {
@@ -102,14 +122,9 @@ impl Comparison {
             target.run(site, self.warmup, &mut Done::default()).await?;
         }
         let (before, mut done) = (entries(target).await, Done::default());
-        let earlier_reads = target.running.delayed_reads()?;
         target.run(site, self.window, &mut done).await?;
-        let reads = target.running.delayed_reads()?.zip(earlier_reads);
         let proposed = entries(target).await.zip(before).map(|(after, before)| after - before);
         let mut more = Vec::new();
-        if let Some((after, before)) = reads {
-            more.push((DISK_READS, (after - before) as f64 / done.all.ok as f64));
-        }
         if let Some(proposed) = proposed.filter(|_| done.puts.ok > 0) {
             more.push((PER_ENTRY, done.puts.ok as f64 / proposed));
         }
@@ -156,6 +171,10 @@ impl Comparison {
         let shown = match column {
             Column::Median(figure) => results.rate(&cell(variant, figure)).map(report::rate),
             Column::Ratio(figure) => ratio(figure).map(|ratio| ratio.format(report::rate)),
+            Column::RatioOfMedians => results
+                .ratio(&cell(variant, RATE), &cell(first, RATE))
+                .filter(|_| variant != first)
+                .map(report::rate),
             Column::AgainstEtcd => {
                 let [own, etcd] = [variant, ETCD].map(|name| results.of(&cell(name, RATE)));
                 let ratio = |(own, etcd): (&Row, &Row)| own.per_second / etcd.per_second;
@@ -172,25 +191,48 @@ async fn entries(target: &Target) -> Option<f64> {
     Some(target.running.cluster().ok()?.metrics().await.ok()?.sum(ENTRIES))
 }
 
-/// Renders a row for each variant of each comparison, followed by the calls that failed.
-pub(super) fn table(comparisons: &[Comparison], columns: &[Column], results: &Results) -> String {
-    let titles = columns.iter().map(|column| match *column {
-        Column::Median(figure) => figure.to_owned(),
-        Column::Ratio(_) => "ratio".to_owned(),
-        Column::AgainstEtcd => "× etcd, by round".to_owned(),
-    });
-    let titles: Vec<String> = titles.collect();
-    let mut heading = vec!["load", "variant"];
-    heading.extend(titles.iter().map(String::as_str));
-    let mut rows = Vec::new();
+/// Renders the table, followed by the calls that failed.
+pub(super) fn table(comparisons: &[Comparison], layout: &Layout, results: &Results) -> String {
+    let table = match layout {
+        Layout::Stacked(columns) => stacked(comparisons, columns, results),
+        Layout::SideBySide(columns) => side_by_side(comparisons, columns, results),
+    };
+    table + &results.failures_text()
+}
+
+/// Renders [`Layout::Stacked`]. It names the variants only if they differ.
+fn stacked(comparisons: &[Comparison], columns: &[Column], results: &Results) -> String {
+    let mut variants = comparisons.iter().flat_map(|comparison| &comparison.variants);
+    let differ = variants.any(|variant| variant.name != comparisons[0].variants[0].name);
+    let mut heading = if differ { vec!["load", "variant"] } else { vec!["load"] };
+    let (labels, mut rows) = (heading.len(), Vec::new());
+    heading.extend(columns.iter().map(|column| column.title()));
     for comparison in comparisons {
         for variant in &comparison.variants {
-            let mut row = vec![comparison.name.clone(), variant.name.clone()];
+            let mut row = vec![comparison.name.clone()];
+            row.extend(differ.then(|| variant.name.clone()));
             row.extend(columns.iter().map(|it| comparison.show(&variant.name, *it, results)));
             rows.push(row);
         }
     }
-    page::table(&heading, 2, &rows) + &results.failures_text()
+    page::table(&heading, labels, &rows)
+}
+
+/// Renders [`Layout::SideBySide`]. The first variant has no ratio to itself.
+fn side_by_side(comparisons: &[Comparison], columns: &[Column], results: &Results) -> String {
+    let mut heading = vec!["load".to_owned()];
+    let mut rows: Vec<Vec<String>> = comparisons.iter().map(|it| vec![it.name.clone()]).collect();
+    for &column in columns {
+        let is_ratio = !matches!(column, Column::Median(_));
+        for Variant { name, .. } in comparisons[0].variants.iter().skip(usize::from(is_ratio)) {
+            let title = column.title();
+            heading.push(if is_ratio { title.to_owned() } else { format!("{name} {title}") });
+            for (row, comparison) in rows.iter_mut().zip(comparisons) {
+                row.push(comparison.show(name, column, results));
+            }
+        }
+    }
+    page::table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), 1, &rows)
 }
 
 #[cfg(test)]
@@ -219,7 +261,9 @@ mod tests {
         assert_eq!(show("b", Column::Ratio(RATE)), "0.60 [0.55, 0.80]");
         assert_eq!(show("b", Column::AgainstEtcd), "2.00, 3.00, 4.00");
         assert_eq!([show("a", Column::Ratio(RATE)), show("b", Column::Median(P99))], [NONE; 2]);
-        let text = table(std::slice::from_ref(&comparison), &[Column::Median(RATE)], &results);
+        let layout = Layout::SideBySide(vec![Column::Median(RATE), Column::RatioOfMedians]);
+        let text = table(std::slice::from_ref(&comparison), &layout, &results);
+        assert!(text.replace(' ', "").contains("|puts|200|200|50.0|1.00|0.25|"), "{text}");
         assert!(text.contains("- puts/b: `TimedOut` (3)"), "{text}");
     }
 }

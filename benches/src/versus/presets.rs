@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::comparison::Column::{self, AgainstEtcd, Median, Ratio};
-use super::comparison::{CLIENT, Comparison, DISK_READS, P50, P99, PER_ENTRY, RATE, SERVERS};
+use super::comparison::Column::{Median, RatioOfMedians};
+use super::comparison::Layout::{self, SideBySide, Stacked};
+use super::comparison::{Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
 use super::queues::{WORKERS, Workers};
 use super::variant::Variant;
 use super::votes::POLLS;
@@ -44,8 +45,8 @@ pub(super) enum Preset {
     Import,
 }
 
-/// The comparisons of a preset, and the columns of its table.
-type Plan = (Vec<Comparison>, Vec<Column>);
+/// The comparisons of a preset, and the layout of its table.
+type Plan = (Vec<Comparison>, Layout);
 
 impl Preset {
     /// Plans the comparisons for the program and the disk of `nodes`.
@@ -78,7 +79,7 @@ fn cpu(nodes: &ClusterOptions) -> Plan {
     let comparisons = loads.map(|(name, calls, count)| {
         Comparison::new(name, Work::Calls(calls), vec![shards(nodes, count)])
     });
-    (comparisons.into(), vec![Median(SERVERS), Median(PER_ENTRY)])
+    (comparisons.into(), Stacked(vec![Median(SERVERS), Median(PER_ENTRY)]))
 }
 
 fn shapes(nodes: &ClusterOptions) -> Plan {
@@ -93,7 +94,7 @@ fn shapes(nodes: &ClusterOptions) -> Plan {
             comparisons.push(Comparison::new(name, work, vec![Variant::new(size, nodes.clone())]));
         }
     }
-    (comparisons, vec![Median(RATE)])
+    (comparisons, Stacked(vec![Median(RATE)]))
 }
 
 fn transfers(nodes: &ClusterOptions) -> Plan {
@@ -106,7 +107,7 @@ fn transfers(nodes: &ClusterOptions) -> Plan {
         let variants = vec![Variant::etcd(nodes), shards(nodes, SHARDS), shards(nodes, 16)];
         Comparison::new(name, Work::Transfers { accounts, callers }, variants)
     });
-    (comparisons.into(), vec![Median(RATE), AgainstEtcd])
+    (comparisons.into(), SideBySide(vec![Median(RATE)]))
 }
 
 fn postgres(nodes: &ClusterOptions) -> Plan {
@@ -133,9 +134,7 @@ fn postgres(nodes: &ClusterOptions) -> Plan {
     ] {
         comparisons.push(beside_postgres(name, work, nodes, clients));
     }
-    let columns =
-        [Median(RATE), Ratio(RATE), Median(P50), Median(P99), Median(SERVERS), Ratio(SERVERS)];
-    (comparisons, columns.into())
+    (comparisons, SideBySide(vec![Median(RATE), RatioOfMedians, Median(P99), Median(SERVERS)]))
 }
 
 fn cold(nodes: &ClusterOptions) -> Plan {
@@ -152,9 +151,7 @@ fn cold(nodes: &ClusterOptions) -> Plan {
             comparisons.push(comparison);
         }
     }
-    let mut columns = vec![Median(RATE), Ratio(RATE)];
-    columns.extend([P50, P99, SERVERS, DISK_READS].map(Median));
-    (comparisons, columns)
+    (comparisons, SideBySide(vec![Median(RATE), RatioOfMedians, Median(P99)]))
 }
 
 /// Compares Coracle with PostgreSQL, to which the ratios are relative.
@@ -170,7 +167,7 @@ fn poll(nodes: &ClusterOptions) -> Plan {
         let variants = vec![shards(nodes, 6), shards(nodes, 16)];
         Comparison::new(name, Work::Votes { polls, callers }, variants)
     });
-    (comparisons.into(), [RATE, P50, P99, SERVERS].map(Median).into())
+    (comparisons.into(), SideBySide([RATE, P99].map(Median).into()))
 }
 
 fn queue(nodes: &ClusterOptions) -> Plan {
@@ -183,19 +180,19 @@ fn queue(nodes: &ClusterOptions) -> Plan {
     ];
     let comparisons =
         loads.map(|(name, work)| Comparison::new(name, work, vec![shards(nodes, SHARDS)]));
-    (comparisons.into(), [RATE, P50, P99, SERVERS].map(Median).into())
+    (comparisons.into(), Stacked([RATE, P50, P99, SERVERS].map(Median).into()))
 }
 
 fn subscription(nodes: &ClusterOptions) -> Plan {
     let variants = vec![shards(nodes, SHARDS), shards(nodes, 16)];
     let comparison = Comparison::new("changes", Work::Changes, variants);
-    (vec![comparison], [RATE, SERVERS, CLIENT].map(Median).into())
+    (vec![comparison], SideBySide(vec![Median(RATE)]))
 }
 
 fn import(nodes: &ClusterOptions) -> Plan {
     let comparisons = [("import", Work::Import(RECORDS)), ("restore", Work::Restore(RECORDS))]
         .map(|(name, work)| Comparison::new(name, work, vec![shards(nodes, SHARDS)]));
-    (comparisons.into(), vec![Median(RATE)])
+    (comparisons.into(), Stacked(vec![Median(RATE)]))
 }
 
 fn shards(nodes: &ClusterOptions, shards: u32) -> Variant {

@@ -2,7 +2,6 @@
 
 mod postgres_queue;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -18,11 +17,12 @@ use tokio::time::timeout;
 
 use super::callers::{self, label};
 use super::variant::{CLIENTS, Link, NOT_ON_ETCD};
-use crate::cluster::{Cluster, ClusterOptions, connect, program};
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
-use crate::page::{self, PageOptions};
+use crate::page;
 use crate::report;
-use crate::rounds::KEYSPACE;
+use crate::results::Results;
+use crate::rounds::{KEYSPACE, RoundsOptions, announced};
 use crate::systems::SHARDS;
 use crate::tally::Tally;
 use crate::workload::key;
@@ -47,6 +47,13 @@ const PUTTERS: usize = 512;
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Parts of a backlog that get their own figures.
 const PARTS: u64 = 10;
+/// The rows of a backlog's table, each with its part. Part 0 is the pushing.
+const SHOWN_PARTS: [(&str, u64); 4] =
+    [("push", 0), ("first tenth", 1), ("fifth tenth", 5), ("last tenth", PARTS)];
+/// The figures of a part.
+const FIGURES: [&str; 3] = ["tasks per s", "servers' µs", "servers' MiB"];
+/// Rounds of `backlog`, without `--quick`.
+const ROUNDS: usize = 3;
 
 /// Options of `backlog`.
 #[derive(Debug, Args)]
@@ -63,17 +70,11 @@ pub struct BacklogOptions {
     #[arg(long, default_value_t = 1, value_name = "N")]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     take: u64,
-    /// Directory on the disk under test
-    #[arg(long, default_value = ".", value_name = "D")]
-    dir: PathBuf,
-    /// Server binary [default: `coracle` next to this binary]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
     /// Extra server setting, as key=value
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     #[command(flatten)]
-    page: PageOptions,
+    run: RoundsOptions,
 }
 
 /// Workers that take tasks and finish them at once.
@@ -85,16 +86,32 @@ pub(super) struct Workers {
 }
 
 impl BacklogOptions {
-    /// Runs the command on a new cluster of three nodes.
+    /// Runs the command. Each round has a new cluster of three nodes.
     pub async fn run(self, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-        let (program, dir, settings) = (program(self.program)?, self.dir, self.set);
-        let nodes = ClusterOptions { program, dir, settings, ..ClusterOptions::default() };
-        let nodes = ClusterOptions { nodes: 3, shards: SHARDS, ..nodes };
-        let mut cluster = Cluster::start(&nodes).await?;
+        let nodes = ClusterOptions { settings: self.set.clone(), ..self.run.cluster(3, SHARDS)? };
+        let mut results = Results::default();
+        for _ in announced(self.run.rounds(1, ROUNDS), progress) {
+            self.round(&nodes, &mut results, progress).await?;
+        }
+        let rows = SHOWN_PARTS.map(|(label, part)| {
+            let figures = FIGURES.map(|name| results.shown(&format!("{part}/{name}")));
+            [label.to_owned()].into_iter().chain(figures).collect::<Vec<_>>()
+        });
+        let heading: Vec<&str> = ["part"].into_iter().chain(FIGURES).collect();
+        self.run.page.publish("backlog", &page::table(&heading, 1, &rows))
+    }
+
+    /// Pushes and drains one backlog, and records the figures of each part.
+    async fn round(
+        &self,
+        nodes: &ClusterOptions,
+        results: &mut Results,
+        progress: &dyn Fn(&str),
+    ) -> Result<(), Failure> {
+        let mut cluster = Cluster::start(nodes).await?;
         let clients = connect(&cluster.addresses(), CLIENTS)?;
         let links: Vec<Link> = clients.into_iter().map(Link::Coracle).collect();
         let workers = Workers { count: self.workers.into(), take_max: self.take };
-        let mut rows = Vec::new();
         for part in 0..=PARTS {
             let (began, before) = (Instant::now(), cluster.cpu_time());
             let (name, tasks) = if part == 0 {
@@ -108,15 +125,16 @@ impl BacklogOptions {
             let rate = tasks as f64 / began.elapsed().as_secs_f64();
             let cpu_us = (cluster.cpu_time().saturating_sub(before)).as_secs_f64() * 1e6;
             let figures = [rate, cpu_us / tasks as f64, (cluster.memory_bytes() >> 20) as f64];
-            let row: Vec<String> = [name].into_iter().chain(figures.map(report::rate)).collect();
-            progress(&format!("{}: {}/s, {} µs, {} MiB", row[0], row[1], row[2], row[3]));
-            rows.push(row);
+            for (name, figure) in FIGURES.into_iter().zip(figures) {
+                results.record_figure(&format!("{part}/{name}"), figure);
+            }
+            let [rate, cpu_us, mib] = figures.map(report::rate);
+            progress(&format!("{name}: {rate}/s, {cpu_us} µs, {mib} MiB"));
         }
         check_empty(&links[0]).await?;
         cluster.check_running()?;
         cluster.stop().await;
-        let heading = ["part", "tasks per s", "servers' µs", "servers' memory, MiB"];
-        self.page.publish("backlog", &page::table(&heading, 1, &rows))
+        Ok(())
     }
 }
 

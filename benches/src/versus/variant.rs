@@ -153,7 +153,7 @@ impl Running {
     }
 
     /// Returns the reads from a slow disk so far; `None` without one.
-    pub(super) fn delayed_reads(&self) -> Result<Option<u64>, Failure> {
+    fn delayed_reads(&self) -> Result<Option<u64>, Failure> {
         self.slow_io().map(SlowIo::delayed_reads).transpose().map_err(Failure::new)
     }
 

@@ -82,7 +82,7 @@ pub(super) async fn run(
         }
         row
     });
-    let heading = ["watches", "Coracle, changes/s", "delay", "etcd, changes/s", "delay"];
+    let heading = ["watches", "Coracle, changes/s", "delay, ms", "etcd, changes/s", "delay, ms"];
     Ok(page::table(&heading, 0, &rows) + &results.failures_text())
 }
 
