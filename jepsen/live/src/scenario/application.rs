@@ -31,6 +31,9 @@ pub struct Options {
     /// Inject none, to see whether the command fails even then
     #[arg(long, conflicts_with = "faults")]
     pub no_faults: bool,
+    /// Seconds without a fault before each fault (default: about 1)
+    #[arg(long, value_name = "SECONDS", conflicts_with = "no_faults")]
+    pub interval: Option<u64>,
     /// Seed of the faults' order, targets and durations (default: random)
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
@@ -40,6 +43,9 @@ pub struct Options {
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
+    /// A setting of every node, such as storage.memory_budget=64MiB; can be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub settings: Vec<String>,
     /// Keep the nodes' data and logs in this empty directory
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -71,16 +77,18 @@ async fn steps(operator: Operator, options: &Options, seed: u64) -> Result<bool,
     let mut cluster = tokio::select! {
         biased;
         signal = &mut stop => return Err(format!("stopped by {signal}")),
-        started = FaultyCluster::start(operator, options.tls, seed) => started?,
+        started = FaultyCluster::start(operator, options, seed) => started?,
     };
     let mut command = Supervised::start(&options.command, &cluster.variables())?;
     let (faults, mut timeline) = (options.chosen_faults(), Timeline::new());
+    let calm = options.interval.map(Duration::from_secs);
+    let spaced = schedule(seed, &faults).map(|it| Step { calm: calm.unwrap_or(it.calm), ..it });
     // Ctrl-C also reaches the command and the nodes, whose ends then mean nothing.
     let ended = tokio::select! {
         biased;
         signal = &mut stop => Err(format!("stopped by {signal}")),
         code = command.wait() => code,
-        why = inject(&mut cluster, schedule(seed, &faults), &mut timeline) => Err(why),
+        why = inject(&mut cluster, spaced, &mut timeline) => Err(why),
     };
     command.end().await;
 
@@ -156,6 +164,8 @@ impl Options {
             words.push(format!("--faults {}", names(self.faults.iter())));
         }
         words.extend(self.no_faults.then(|| "--no-faults".to_owned()));
+        words.extend(self.interval.map(|seconds| format!("--interval {seconds}")));
+        words.extend(self.settings.iter().map(|it| format!("--set {}", shell_word(it))));
         words.extend(self.tls.then(|| "--tls".to_owned()));
         if let Some(program) = &self.program {
             words.push(format!("--program {}", shell_word(&program.to_string_lossy())));
@@ -195,7 +205,9 @@ mod tests {
 
     #[test]
     fn a_shell_splits_the_repeating_line_into_the_same_words() {
-        let flags = ["--faults", "kill,lost-answers", "--tls", "--program", "my programs/coracle"];
+        let faults = ["--faults", "kill,lost-answers", "--interval", "180"];
+        let nodes = ["--set", "a=b c", "--set", "d=e", "--tls", "--program", "my programs/coracle"];
+        let flags = [&faults[..], &nodes[..]].concat();
         let command = ["--", "sh", "-c", "echo \"it's $HOME\"\nls *", "", "--tls"];
         let given = [&["test", "--dir", "logs"][..], &flags[..], &command[..]].concat();
         let line = Line::parse_from(given).options.repeating_line("a b/harness", 7);

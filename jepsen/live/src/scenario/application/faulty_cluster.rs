@@ -22,6 +22,7 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
+use super::Options;
 use super::schedule::{Fault, NODES, Step};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Setup, bootstrap};
@@ -54,7 +55,7 @@ impl FaultyCluster {
     /// Starts the cluster, and returns when all nodes are ready.
     pub(super) async fn start(
         operator: Operator,
-        has_tls: bool,
+        options: &Options,
         seed: u64,
     ) -> Result<FaultyCluster, String> {
         let targets = Arc::new(Mutex::new([None::<SocketAddr>; NODES]));
@@ -66,7 +67,8 @@ impl FaultyCluster {
             flags.push(vec![format!("--set=listen.advertise_client={}", relay.address())]);
             relays.push(relay);
         }
-        let setup = Setup { nodes: NODES, flags, stays_empty: true, ..Setup::default() };
+        let (has_tls, settings) = (options.tls, options.settings.clone());
+        let setup = Setup { nodes: NODES, settings, flags, stays_empty: true, ..Setup::default() };
         let testbed = Testbed::start(operator, setup, ()).await?;
         let nodes = testbed.cluster.addresses();
         let proxies = Proxies::start(&nodes, FaultRates::default(), seed).await?;
