@@ -355,9 +355,13 @@ test_clients() {
 }
 
 # Loads the example application while leaders are killed, and checks its sums.
+# Options after `--` go to the harness, in place of `--faults kill`.
 check_poll() {
+  local own=()
+  while (($#)) && [[ $1 != -- ]]; do own+=("$1") && shift; done
+  (($#)) || set -- -- --faults kill
   prepare_poll && PYTHONPATH=$PWD/client/python \
-    "$out/coracle-jepsen" test --faults kill -- "$poll_python" -B docs/poll/check.py "$@"
+    "$out/coracle-jepsen" test "${@:2}" -- "$poll_python" -B docs/poll/check.py "${own[@]}"
 }
 
 # Runs the Rust tests that the first two tiers shorten or skip, and those of RocksDB.
@@ -602,7 +606,7 @@ case "$command" in
     cat <<'HELP'
 ./x demo      run five local nodes; without a terminal, run the unattended tour
 ./x poll      run the example application, a live poll, against the running demo
-./x poll check [--seconds S] [--voters N]   load it while leaders are killed, and check its sums
+./x poll check [OPTIONS] [-- HARNESS OPTIONS]   load it under faults, and check its sums
 ./x test      run the integration tests, some simulation seeds, and the main end-to-end tests
 ./x test more           run the unit tests and the other simulations and end-to-end tests; test the clients and the page
 ./x test more --verify  also run `verify` meanwhile, as CI does
