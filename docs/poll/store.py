@@ -15,7 +15,7 @@ from urllib.parse import quote
 from coracle_kv import AsyncClient, AsyncTransaction, Change, Increment, Push, Put
 from pydantic import BaseModel, Field, StringConstraints
 
-SESSION_SECONDS = 24 * 3600
+SESSION_SECONDS = int(os.environ.get("POLL_SESSION_SECONDS", "86400"))
 # The votes and new polls that a user may try in one window. Further ones are refused.
 TRIES_MAX = 10
 WINDOW_SECONDS = 60
