@@ -154,14 +154,19 @@ func (c *cluster) feedKeyspace(ctx context.Context, base, owner string) (keyspac
 }
 
 // checkOneRing refuses operations of several rings, whose keys would reach the nodes of the first one's.
+// A keyspace that the map lacks may be in a ring which the map lacks too.
 func (c *cluster) checkOneRing(ctx context.Context, ops []Op) error {
-	if !c.routes.Load().hasRings() {
+	r := c.routes.Load()
+	isUnknown := func(op Op) bool { return r.ringOf(op.keyspace) == nil }
+	if !r.hasRings() && (len(r.rings) == 0 || !slices.ContainsFunc(ops, isUnknown)) {
 		return nil
 	}
 	var first *ring
 	for _, op := range ops {
 		own, err := c.findRing(ctx, op.keyspace)
-		if err != nil {
+		if err != nil && !c.routes.Load().hasRings() {
+			return nil // The server names what is wrong.
+		} else if err != nil {
 			return err
 		} else if first = cmp.Or(first, own); own.name != first.name {
 			e := refusal(InvalidArgument, "keyspace %q is in the ring %q and %q in %q, but a batch or writing "+

@@ -17,9 +17,15 @@ import (
 // twoRings starts a node of the ring "default" and one of "us", and connects through the first.
 func twoRings(t *testing.T) (eu, us *scripted, kv *coracle.Client) {
 	eu, us = startScripted(t, distant("default")), startScripted(t, distant("default"))
+	addRing(eu, us)
+	return eu, us, eu.connect(t, coracle.Config{})
+}
+
+// addRing gives both nodes a newer map, in which the second one has the ring "us".
+func addRing(eu, us *scripted) {
 	shardMap := func() *v1.ShardMap {
 		m := distant("default")
-		m.ActiveVersion = 6
+		m.ActiveVersion, m.Epoch = 6, 2
 		m.Nodes = []*v1.Node{{Id: 1, Address: eu.address, Region: "fra"}, {Id: 2, Address: us.address, Region: "iad"}}
 		m.Rings = []*v1.Ring{
 			{Name: "default", Regions: []*v1.RegionReplicas{{Region: "fra", Voters: 1}}},
@@ -32,7 +38,6 @@ func twoRings(t *testing.T) (eu, us *scripted, kv *coracle.Client) {
 	}
 	eu.set(func() { eu.shardMap = shardMap() })
 	us.set(func() { us.shardMap = shardMap() })
-	return eu, us, eu.connect(t, coracle.Config{})
 }
 
 func (s *scripted) received() (requests []*v1.PipelineRequest) {
@@ -92,6 +97,17 @@ func TestABatchOverTwoRingsIsNotSent(t *testing.T) {
 	}
 	if sent := len(eu.received()) + len(us.received()); sent != 0 || runs != 1 {
 		t.Errorf("%d requests in %d runs", sent, runs)
+	}
+}
+
+func TestABatchIsNotSentByAMapFromBeforeItsRing(t *testing.T) {
+	eu, us := startScripted(t, distant("default")), startScripted(t, distant("default"))
+	kv := eu.connect(t, coracle.Config{})
+	addRing(eu, us)
+	_, err := kv.Batch(ctx, coracle.Put("a", nil), coracle.Put("b", nil).In("users-us"))
+	var e *coracle.Error
+	if !errors.As(err, &e) || e.Reason != "CROSS_RING" || len(eu.received())+len(us.received()) != 0 {
+		t.Errorf("got %v after %v", err, eu.received())
 	}
 }
 
