@@ -157,6 +157,14 @@ mod tests {
     }
 
     #[test]
+    fn golden_descriptor_with_a_ring() {
+        let mut out = BytesMut::new();
+        Descriptor { ring: 9, ..shard(Some((10, 20))) }.put(&mut out);
+        let [ring, id, epoch, start, end] = [9, 7, 3, 10, 20].map(u64::to_be_bytes);
+        assert_eq!(out, [&[2][..], &ring, &id, &epoch, &[1], &start, &end].concat());
+    }
+
+    #[test]
     fn encoding_round_trips_and_rejects_invalid_input() {
         let abroad = Descriptor { ring: 9, ..shard(Some((0, 0))) };
         for descriptor in [shard(None), shard(Some((0, 0))), shard(Some((10, 20))), abroad] {
