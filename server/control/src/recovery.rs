@@ -163,8 +163,13 @@ impl Plan {
         if records.map.epoch >= self.first_epoch() {
             return Ok((records.map, Vec::new()));
         }
+        let before =
+            if records.map.epoch < self.map.epoch { &self.map } else { &records.map }.clone();
         self.edit(&mut records)?;
-        let loss_of = |ring: &str| self.loss(rings::find(&records.map, ring).ok()?);
+        let loss_of = |ring: &str, began_ms: u64| {
+            let ring = rings::find(&records.map, ring).ok()?;
+            Some(with_unmarked(self.loss(ring)?, rings::losses(&before, ring), began_ms))
+        };
         let (cluster_id, last_id) = (&self.map.cluster_id, &mut records.operations.last_id);
         let backups = begin_all_series(state, cluster_id, loss_of, last_id, now_ms)?;
         let mut writes = puts(&records, condition);
@@ -180,8 +185,9 @@ impl Plan {
     /// they nor the records of the ring's backups are affected, or if the ring stays down.
     fn loss(&self, ring: u64) -> Option<Loss> {
         // Its backups stand still. Only its own recovery knows the loss, and a marker is final.
-        let is_down =
-            |it: &v1::Shard| !self.replaces(it.id) && !may_have_majority(it, &self.proto.lost);
+        let gone = self.map.nodes.iter().filter(|it| it.state() == NodeState::Gone);
+        let lost: Vec<u64> = gone.map(|it| it.id).chain(self.proto.lost.clone()).collect();
+        let is_down = |it: &v1::Shard| !self.replaces(it.id) && !may_have_majority(it, &lost);
         if rings::shards(&self.map, ring).any(is_down) {
             return None;
         }
@@ -288,6 +294,15 @@ impl Plan {
             !self.replaces(leaving.shard)
                 && (leaving.taken_by == 0 || !self.replaces(leaving.taken_by))
         });
+    }
+}
+
+/// Widens a loss by the ring's previous one, if a series that began at `began_ms` has outlasted
+/// that without a marker. It does so when a recovery rebuilds only a part of its ring.
+fn with_unmarked(loss: Loss, (kept_upto, lost_before): (u64, u64), began_ms: u64) -> Loss {
+    match HybridTime(lost_before).ms() > began_ms {
+        true => Loss { kept_upto: loss.kept_upto.min(kept_upto), ..loss },
+        false => loss,
     }
 }
 
@@ -616,6 +631,20 @@ mod tests {
         let plan = |lost| ring_plan((two_rings(), 0), lost, &[(0, 1, 1), (1, 1, 11)]).unwrap();
         assert!(plan(&[2, 3]).loss(US).is_some_and(|it| it.kept_upto == it.lost_before));
         assert_eq!(plan(&[2, 3, 7, 8]).loss(US), None);
+
+        let mut again = plan(&[2, 3]);
+        let earlier = again.map.nodes.iter_mut().filter(|it| [7, 8].contains(&it.id));
+        earlier.for_each(|it| it.set_state(NodeState::Gone));
+        assert_eq!(again.loss(US), None, "an earlier recovery has named its lost nodes");
+    }
+
+    #[test]
+    fn marker_covers_an_earlier_loss_that_its_series_has_outlasted() {
+        let (loss, earlier) =
+            (Loss { kept_upto: 9, lost_before: 99 }, (5, HybridTime::at_ms(20).0));
+        assert_eq!(with_unmarked(loss, earlier, 19), Loss { kept_upto: 5, ..loss });
+        assert_eq!(with_unmarked(loss, earlier, 20), loss);
+        assert_eq!(with_unmarked(loss, (0, 0), 0), loss);
     }
 
     #[test]

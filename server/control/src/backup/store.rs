@@ -198,19 +198,19 @@ impl Records {
 }
 
 /// Builds the write that moves the backups in `state` to new series, for the batch that records a
-/// recovery. `loss_of` gets the name of a backup's ring, and returns `None` to leave it alone. The
-/// bases take ids after `last_id`. Returns `None` if nothing changes.
+/// recovery. `loss_of` gets the name of a backup's ring and the time of its series, and returns `None`
+/// to leave it alone. The bases take ids after `last_id`. Returns `None` if nothing changes.
 pub(crate) fn begin_all_series(
     state: &ReadView,
     cluster_id: &str,
-    loss_of: impl Fn(&str) -> Option<Loss>,
+    loss_of: impl Fn(&str, u64) -> Option<Loss>,
     last_id: &mut u64,
     now_ms: u64,
 ) -> Result<Option<Operation>, RecordsError> {
     let before = read_backups(state)?;
     let mut after = before.clone();
     for (name, entry) in &before.entries {
-        let Some(loss) = loss_of(&entry.settings.ring) else { continue };
+        let Some(loss) = loss_of(&entry.settings.ring, entry.created_ms) else { continue };
         *last_id += 1;
         series::begin(&mut after, name, (cluster_id, loss), (*last_id, now_ms));
     }
