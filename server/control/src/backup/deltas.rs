@@ -181,10 +181,6 @@ impl BackupControl {
             };
             self.change_backups(record).await?;
         }
-        // The relay may have moved to a node without the mount.
-        if !self.is_inside(&entry.settings.ring) {
-            self.check_destination(entry, to).await?;
-        }
         let put = self.put_delta(entry, to, &delta).await;
         let stored_bytes = put.inspect_err(|_| to.forecast.shorten(name))?;
         to.state = Some(delta.state);

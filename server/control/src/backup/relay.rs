@@ -43,6 +43,14 @@ pub(super) struct Relay {
     failed_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
+/// The nodes that may make a call.
+#[derive(Clone, Copy)]
+enum Choice {
+    Any,
+    First,
+    Only(NodeId),
+}
+
 /// Counts as a node's failure when it is dropped. Callers give up on a node that hangs before its
 /// call times out.
 struct Try<'a> {
@@ -73,7 +81,8 @@ impl Relay {
     /// Opens a bucket of a ring without contacting a node.
     pub(super) fn open(self: &Arc<Self>, ring: &str, url: &str) -> Result<Arc<dyn Bucket>, String> {
         let url = BucketUrl::parse(url).map_err(|error| error.to_string())?;
-        Ok(Arc::new(RelayedBucket { relay: self.clone(), ring: ring.to_owned(), url }))
+        let (relay, ring) = (self.clone(), ring.to_owned());
+        Ok(Arc::new(RelayedBucket { relay, ring, url, mounted_on: Mutex::default() }))
     }
 
     /// Asks a node of a ring for [`ChangeFeed::changed`].
@@ -86,7 +95,7 @@ impl Relay {
             let command = Kind::FindChanges(find.clone());
             self.nodes.ask::<peer::ChangedArcs>(node, command, FIND_TIMEOUT).boxed()
         };
-        let found = self.on_some_node(ring, TRIES_MAX, ask).await?;
+        let found = self.on_some_node(ring, Choice::Any, ask).await?;
         let mut arcs = Vec::new();
         for peer::ChangedArc { start, end, keyspaces } in found.arcs {
             arcs.extend(keyspaces.into_iter().map(|keyspace| KeyspaceArc { keyspace, start, end }));
@@ -94,16 +103,21 @@ impl Relay {
         Ok(arcs)
     }
 
-    /// Runs `call` on up to `tries` nodes of a ring until it succeeds. The error has the last cause.
+    /// Runs `call` on nodes of a ring until it succeeds. The error has the last one's cause.
     async fn on_some_node<'a, T>(
         &self,
         ring: &str,
-        tries: usize,
+        choice: Choice,
         call: impl Fn(NodeId) -> BoxFuture<'a, Result<T, String>>,
     ) -> Result<T, String> {
-        let (name, nodes) = self.candidates(ring)?;
+        let (name, mut nodes) = self.candidates(ring)?;
+        match choice {
+            Choice::Any => nodes.truncate(TRIES_MAX),
+            Choice::First => nodes.truncate(1),
+            Choice::Only(node) => nodes = vec![node],
+        }
         let mut why = format!("the controller reaches no node of ring {name}: coracle doctor");
-        for node in nodes.into_iter().take(tries) {
+        for node in nodes {
             let attempt = Try { relay: self, node: Some(node) };
             match call(node).await {
                 Ok(answer) => {
@@ -147,6 +161,8 @@ struct RelayedBucket {
     relay: Arc<Relay>,
     ring: String,
     url: BucketUrl,
+    /// The last node that has found an object, and so has the mount of a folder.
+    mounted_on: Mutex<Option<NodeId>>,
 }
 
 impl RelayedBucket {
@@ -166,9 +182,12 @@ impl RelayedBucket {
             ..Default::default()
         };
         let exchange = |node| self.exchange(node, call.clone(), object.clone()).boxed();
-        // The next node may lack the mount, and would write to its own disk. Callers check first.
-        let tries = if verb == BucketVerb::Put && self.url.is_folder() { 1 } else { TRIES_MAX };
-        let answer = self.relay.on_some_node(&self.ring, tries, exchange).await;
+        let choice = match verb == BucketVerb::Put && self.url.is_folder() {
+            // Callers look for an object first. A node without the mount would write to its own disk.
+            true => self.mounted_on.lock().map_or(Choice::First, Choice::Only),
+            false => Choice::Any,
+        };
+        let answer = self.relay.on_some_node(&self.ring, choice, exchange).await;
         answer.unwrap_or_else(|why| Err(Error::Unavailable { object: self.url.object(name), why }))
     }
 
@@ -201,6 +220,10 @@ impl RelayedBucket {
             }
             body.extend_from_slice(&answer.chunk);
             if body.len() as u64 >= answer.size {
+                // Only a call that finds something has a body.
+                if !body.is_empty() {
+                    *self.mounted_on.lock() = Some(node);
+                }
                 return Ok(Ok(body.into()));
             }
             call.set_verb(BucketVerb::Continue);

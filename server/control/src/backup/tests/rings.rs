@@ -163,13 +163,21 @@ async fn the_relay_moves_large_objects_keeps_errors_and_tries_another_node() {
 }
 
 #[tokio::test]
-async fn a_put_to_a_folder_reaches_another_node_only_when_the_caller_repeats_it() {
+async fn a_put_to_a_folder_reaches_another_node_only_once_that_has_found_an_object() {
     let (controller, nodes) = start_rings().await;
     let bucket = controller.backup.open_url("us", "/mnt/us/main").unwrap();
     nodes.refuses_relay.store(2, SeqCst);
     let error = bucket.put("delta", Bytes::new()).await.unwrap_err();
     assert!(error.to_string().contains("through n2"), "{error}");
     bucket.put("delta", Bytes::new()).await.unwrap();
+
+    assert_eq!(bucket.size("delta").await, Ok(Some(0)));
+    nodes.refuses_relay.store(3, SeqCst);
+    assert_eq!(bucket.size("absent").await, Ok(None), "so would a node without the mount say");
+    let error = bucket.put("next", Bytes::new()).await.unwrap_err();
+    assert!(error.to_string().contains("through n3"), "{error}");
+    assert_eq!(bucket.size("delta").await, Ok(Some(0)));
+    bucket.put("next", Bytes::new()).await.unwrap();
 }
 
 #[tokio::test]
@@ -213,7 +221,7 @@ async fn a_loss_in_one_ring_moves_only_its_backups_to_a_new_series() {
     let (home, loss) =
         (entry(&controller, "home").await, Loss { kept_upto: 7, lost_before: soon() });
     let begin = move |state: &ReadView| {
-        begin_all_series(state, "c", |ring| (ring == "us").then_some(loss), &mut 100, 0)
+        begin_all_series(state, "c", |ring, _| (ring == "us").then_some(loss), &mut 100, 0)
     };
     let write = controller.records.read_as_leader(begin).await.unwrap().unwrap();
     assert!(controller.records.commit(vec![write]).await.unwrap());
