@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
+use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
 
@@ -17,6 +18,9 @@ use crate::interfaces::{
 use crate::parts::ControlParts;
 use crate::publisher::PUBLISH_TIMEOUT;
 use crate::reply::refused;
+
+/// Wait for a node to store a map and propose its settings.
+const STORE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The agents of all nodes.
 pub(crate) struct Nodes {
@@ -77,6 +81,15 @@ impl Nodes {
             return Err(done.error);
         }
         A::decode(done.body).map_err(|error| error.to_string())
+    }
+
+    /// Has a ring's reachable nodes store `map` and propose its keyspace settings, and waits a short
+    /// time for that. Reconciliation makes up for any failure.
+    pub(crate) async fn store_on_ring(&self, map: &v1::ShardMap, ring: u64) {
+        let command = Kind::AwaitMap(peer::AwaitMap { map: map.encode_to_vec().into() });
+        let nodes = rings::nodes(map, ring).into_iter().map(NodeId);
+        let reachable = nodes.filter(|node| self.commands.has_contact_with(*node));
+        join_all(reachable.map(|node| self.ask::<()>(node, command.clone(), STORE_TIMEOUT))).await;
     }
 
     /// Asks a node to create a replica.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::shard_map::{MarkedMap, NodeId};
-use coracle_proto::v1;
+use coracle_proto::{rings, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::observed::ObservedState;
@@ -164,7 +164,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
+    /// Returns a node that may still serve a deleted keyspace by this name. It would send writes
     /// for a new keyspace of that name to the deleted one, where they would be lost.
     pub(super) fn unaware_node(
         &self,
@@ -172,21 +172,23 @@ impl Publisher {
         name: &str,
         observed: &Mutex<ObservedState>,
     ) -> Option<u64> {
-        let may_know_name = |node: u64, start: u64| {
-            let acked = self.acked_maps.lock().get(&node).cloned();
-            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
-            let mut deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
-            // A map that the node has not acknowledged may have given the id any name.
-            deleted.any(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
-        };
-        let is_reachable = |node: u64| {
+        let may_serve = |node: u64, ring: u64| {
+            let observed = observed.lock();
             // A node that only others reach can still lead shards, and gets new maps late.
             self.commands.has_contact_with(NodeId(node))
-                || observed.lock().may_have_contact(node, Instant::now())
+                || observed.may_have_contact(node, Instant::now())
+                // A ring that is cut off serves on its own.
+                || (observed.stopped_rings.contains(&ring) && rings::nodes(map, ring).contains(&node))
         };
-        let mut stale = self.stale_nodes(map).into_iter();
-        let unaware =
-            stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
+        let unaware = self.stale_nodes(map).into_iter().find(|(node, start)| {
+            let acked = self.acked_maps.lock().get(node).cloned();
+            let acked = acked.filter(|acked| acked.start == *start).unwrap_or_default();
+            let deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
+            // A map that the node has not acknowledged may have given the id any name.
+            deleted
+                .filter(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
+                .any(|it| may_serve(*node, it.ring))
+        });
         unaware.map(|(node, _)| node)
     }
 }

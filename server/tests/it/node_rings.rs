@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
@@ -17,7 +18,7 @@ use coracle_proto::{cluster, rings};
 use coracle_server::node::Node;
 use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::fs::read_file;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
@@ -250,6 +251,33 @@ async fn a_node_abroad_audits_a_call_without_its_key() {
         assert!(log.contains(r#""event.action":"put""#), "{log}");
         assert_eq!(log.contains("alice"), has_key, "{log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_name_stays_taken_while_its_ring_is_out_of_reach() {
+    let mut cluster = Cluster::with_american_users().await;
+    cluster.stop(AMERICAN..6).await;
+    let mut client = ClusterServiceClient::new(cluster.channel(0).await);
+    let delete = v1::DeleteKeyspaceRequest { name: USERS.to_owned(), ..Default::default() };
+    client.delete_keyspace(delete).await.unwrap();
+    let create = |name: &str, ring: &str| v1::CreateKeyspaceRequest {
+        name: name.to_owned(),
+        ring: ring.to_owned(),
+        ..Default::default()
+    };
+    let began = Instant::now();
+    // After 5 s, the controller takes the nodes for unreachable.
+    while began.elapsed() < Duration::from_secs(7) {
+        let refused = client.create_keyspace(create(USERS, "us")).await.unwrap_err();
+        assert!(refused.message().contains("a keyspace deletion"), "{refused}");
+        sleep(Duration::from_millis(100)).await;
+    }
+    client.create_keyspace(create("users-eu", "default")).await.unwrap();
+    for pod in AMERICAN..6 {
+        cluster.start_pod(pod).await;
+    }
+    eventually(async || client.create_keyspace(create(USERS, "us")).await.map_err(text)).await;
+    cluster.stop(0..6).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

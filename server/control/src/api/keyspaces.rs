@@ -11,22 +11,17 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, RingId, SYSTEM_KEYSPACE_NAME, ShardMap,
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, RingId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
-use coracle_proto::{formats, peer, rings, v1};
+use coracle_proto::{formats, rings, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::decide::ring::of_new_keyspace;
 use coracle_server_planner::record_set::RecordSet;
-use futures_util::future::join_all;
-use peer::cluster_command::Kind;
-use prost::Message;
 use tokio::time::timeout;
 
 use crate::api::Api;
 use crate::reply::{decode, encode, invalid, try_again};
 
-/// Wait for a node to store a map and propose its settings.
-const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Wait for its ring to fix a new keyspace's first version. Beyond it the controller's clock
 /// gives the version, so that a shard without a quorum does not prevent the creation.
 const FIX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,7 +76,7 @@ impl Api<'_> {
         let reply = self.keyspace_reply(&map, &created, validate_only).await;
         if !validate_only && rings::has_several(&map) {
             // A ring that restarts while it is cut off knows only the keyspaces on its own disks.
-            self.store_on_ring(&map, created.ring).await;
+            self.nodes.store_on_ring(&map, created.ring).await;
         }
         reply
     }
@@ -133,7 +128,7 @@ impl Api<'_> {
         // Below that version no log is off.
         if switches_on && map.active_version >= formats::CHANGE_LOG {
             // A watch that follows the reply would fail on a shard whose log is still off.
-            self.store_on_ring(&map, updated.ring).await;
+            self.nodes.store_on_ring(&map, updated.ring).await;
         }
         reply
     }
@@ -150,19 +145,6 @@ impl Api<'_> {
             self.publisher.publish(map).await;
         }
         encode(keyspace)
-    }
-
-    /// Has a ring's reachable nodes store `map` and propose its keyspace settings, and waits a short
-    /// time for that. Reconciliation makes up for any failure.
-    async fn store_on_ring(&self, map: &v1::ShardMap, ring: u64) {
-        let command = Kind::AwaitMap(peer::AwaitMap { map: map.encode_to_vec().into() });
-        let mut waits = Vec::new();
-        for node in rings::nodes(map, ring).into_iter().map(NodeId) {
-            if self.nodes.commands.has_contact_with(node) {
-                waits.push(self.nodes.ask::<()>(node, command.clone(), PROPAGATE_TIMEOUT));
-            }
-        }
-        join_all(waits).await;
     }
 }
 

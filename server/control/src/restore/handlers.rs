@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::RingId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordSet;
+use futures_util::future::join_all;
 use v1::RestoreStep;
 
 use super::begin::{self, after_backup_ms};
@@ -190,6 +191,10 @@ impl RestoreControl {
     async fn publish_opened(&self, map: &v1::ShardMap) {
         self.publisher.publish(map).await;
         self.publisher.broadcast_map(map, REPUBLISH_TIMEOUT).await;
+        if rings::has_several(map) {
+            // A ring that restarts while it is cut off has only the map on its own disks.
+            join_all(rings::ids(map).map(|ring| self.nodes.store_on_ring(map, ring))).await;
+        }
     }
 
     /// Cancels a restore unless it has ended. Returns `None` if the id names no restore.
