@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{MarkedMap, NodeId};
 use coracle_proto::{rings, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use super::interfaces::{COMMAND_TIMEOUT, CommandTarget, IdentityStore, PeerCommands};
 use super::parts::ControlParts;
 use super::records::Records;
+use super::reply::try_again;
 
 /// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
 /// must not delay the caller for long.
@@ -164,32 +166,41 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns a node that may still serve a deleted keyspace by this name. It would send writes
-    /// for a new keyspace of that name to the deleted one, where they would be lost.
-    pub(super) fn unaware_node(
+    /// Refuses a name while a node may still serve a deleted keyspace by it. That node would send
+    /// writes for a new keyspace of that name to the deleted one, where they would be lost.
+    pub(super) fn check_name_is_free(
         &self,
         map: &v1::ShardMap,
         name: &str,
         observed: &Mutex<ObservedState>,
-    ) -> Option<u64> {
-        let may_serve = |node: u64, ring: u64| {
-            let observed = observed.lock();
-            // A node that only others reach can still lead shards, and gets new maps late.
-            self.commands.has_contact_with(NodeId(node))
-                || observed.may_have_contact(node, Instant::now())
-                // A ring that is cut off serves on its own.
-                || (observed.stopped_rings.contains(&ring) && rings::nodes(map, ring).contains(&node))
-        };
-        let unaware = self.stale_nodes(map).into_iter().find(|(node, start)| {
-            let acked = self.acked_maps.lock().get(node).cloned();
-            let acked = acked.filter(|acked| acked.start == *start).unwrap_or_default();
+    ) -> Result<(), Fault> {
+        for (node, start) in self.stale_nodes(map) {
+            let acked = self.acked_maps.lock().get(&node).cloned();
+            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
             let deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
             // A map that the node has not acknowledged may have given the id any name.
-            deleted
-                .filter(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
-                .any(|it| may_serve(*node, it.ring))
-        });
-        unaware.map(|(node, _)| node)
+            for old in deleted.filter(|it| acked.keyspaces.get(&it.id).is_none_or(|it| it == name))
+            {
+                // A node that only others reach can still lead shards, and gets new maps late.
+                if self.commands.has_contact_with(NodeId(node))
+                    || observed.lock().may_have_contact(node, Instant::now())
+                {
+                    let why = format!("n{node} has not yet acknowledged a keyspace deletion");
+                    return Err(try_again(why));
+                }
+                if observed.lock().stopped_rings.contains(&old.ring)
+                    && rings::nodes(map, old.ring).contains(&node)
+                {
+                    let why = format!(
+                        "ring {} is out of reach, and may still serve a deleted keyspace named \
+                         {name}: repeat this once it is back or recovered; see coracle doctor",
+                        rings::name(map, old.ring)
+                    );
+                    return Err(Fault::new(Reason::NotAllowed, why));
+                }
+            }
+        }
+        Ok(())
     }
 }
 

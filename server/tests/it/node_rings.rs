@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
@@ -18,7 +17,7 @@ use coracle_proto::{cluster, rings};
 use coracle_server::node::Node;
 use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::fs::read_file;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
@@ -265,13 +264,8 @@ async fn a_deleted_name_stays_taken_while_its_ring_is_out_of_reach() {
         ring: ring.to_owned(),
         ..Default::default()
     };
-    let began = Instant::now();
-    // After 5 s, the controller takes the nodes for unreachable.
-    while began.elapsed() < Duration::from_secs(7) {
-        let refused = client.create_keyspace(create(USERS, "us")).await.unwrap_err();
-        assert!(refused.message().contains("a keyspace deletion"), "{refused}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    let refused = client.create_keyspace(create(USERS, "us")).await.unwrap_err();
+    assert!(refused.message().contains("ring us is out of reach"), "{refused}");
     client.create_keyspace(create("users-eu", "default")).await.unwrap();
     for pod in AMERICAN..6 {
         cluster.start_pod(pod).await;

@@ -94,8 +94,8 @@ async fn use_keys_and_queues(bench: &Fixture) {
     }
     assert!(bench.line("shard of a -k users-us", 0).await.contains("of ring us"));
 
-    let both = format!("put torn 1\nput torn-{MARK} {MARK} -k users-us\n");
-    let refused = bench.run_with(&["batch"], both.as_bytes()).await;
+    let abroad = format!("put torn-{MARK} {MARK} -k users-us");
+    let refused = bench.run_with(&["batch", "put torn 1", &abroad], b"").await;
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
     assert!(text(&refused.stderr).contains("ring"), "{}", text(&refused.stderr));
     bench.line("get torn", 3).await;

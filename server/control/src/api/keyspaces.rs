@@ -20,7 +20,7 @@ use coracle_server_planner::record_set::RecordSet;
 use tokio::time::timeout;
 
 use crate::api::Api;
-use crate::reply::{decode, encode, invalid, try_again};
+use crate::reply::{decode, encode, invalid};
 
 /// Wait for its ring to fix a new keyspace's first version. Beyond it the controller's clock
 /// gives the version, so that a shard without a quorum does not prevent the creation.
@@ -49,11 +49,8 @@ impl Api<'_> {
                 return Ok(false);
             }
             // Check the map that this change replaces: a deletion may have been recorded just now.
-            if !validate_only
-                && let Some(node) = self.publisher.unaware_node(map, &request.name, self.observed)
-            {
-                let why = format!("n{node} has not yet acknowledged a keyspace deletion");
-                return Err(try_again(why));
+            if !validate_only {
+                self.publisher.check_name_is_free(map, &request.name, self.observed)?;
             }
             let now_ms = self.records.checked_now_ms();
             (keyspace.readable_from, keyspace.retries_from_ms) =

@@ -71,8 +71,7 @@ impl RestoreControl {
         Ok(v1::BeginRestoreResponse { job, position, keyspaces })
     }
 
-    /// Refuses to create a keyspace while a node may know a deleted one of its name. The error is
-    /// retryable.
+    /// Refuses to create a keyspace while a node may know a deleted one of its name.
     fn check_names_are_free(
         &self,
         records: &RecordSet,
@@ -81,13 +80,7 @@ impl RestoreControl {
         let map = &records.map;
         let names = request.keyspaces.iter().map(|keyspace| keyspace.name.as_str());
         let mut missing = names.filter(|name| !request.in_place && named(map, name).is_none());
-        match missing.find_map(|name| self.publisher.unaware_node(map, name, &self.observed)) {
-            Some(node) => {
-                let message = format!("n{node} has not yet acknowledged a keyspace deletion");
-                Err(Fault::new(Reason::NoQuorum, message))
-            }
-            None => Ok(()),
-        }
+        missing.try_for_each(|name| self.publisher.check_name_is_free(map, name, &self.observed))
     }
 
     /// Records a run's report. After its last one, returns once the reachable nodes have the map.
