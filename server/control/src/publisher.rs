@@ -196,7 +196,7 @@ impl Publisher {
                          {name}: repeat this once it is back or recovered; see coracle doctor",
                         rings::name(map, old.ring)
                     );
-                    return Err(Fault::new(Reason::NotAllowed, why));
+                    return Err(Fault::new(Reason::Conflict, why));
                 }
             }
         }

@@ -45,6 +45,7 @@ async fn a_ring_keeps_its_data_in_its_region() {
     bench.line("init --nodes 6 --shards 1 --regions fra --survive zone --timeout 90s", 0).await;
     assert!(!bench.line("keyspace ls", 0).await.contains("RING"));
 
+    remove_an_empty_ring(&mut bench).await;
     create(&bench).await;
     use_keys_and_queues(&bench).await;
     back_up_and_restore(&bench, bucket.path()).await;
@@ -62,9 +63,7 @@ async fn a_ring_keeps_its_data_in_its_region() {
         assert_eq!(is_marked, region == "iad", "{}", spec.data_dir.display());
     }
 
-    remove(&bench).await;
-    let is_empty = async || (3..REGIONS.len()).all(|at| bench.directories_of(at) == 0);
-    until("the nodes of the removed ring delete its replicas", TIMEOUT, is_empty).await;
+    refuse_removal(&bench).await;
     bench.stop().await;
 }
 
@@ -148,15 +147,22 @@ async fn export(bench: &Fixture, bucket: &Path) {
     assert!(text(&exported.stdout).contains(MARK), "{}", text(&exported.stderr));
 }
 
-async fn remove(bench: &Fixture) {
-    assert!(!bench.run_with(&["ring", "rm", "us"], b"").await.status.success());
+async fn remove_an_empty_ring(bench: &mut Fixture) {
+    bench.line("ring create trial --regions iad --shards 1 --yes", 0).await;
+    bench.line("ring rm trial", 0).await;
+    until("one ring is left", TIMEOUT, async || bench.items("ring ls").await.len() == 1).await;
+    let is_empty = async || (3..REGIONS.len()).all(|at| bench.directories_of(at) == 0);
+    until("the nodes of the removed ring delete its replicas", TIMEOUT, is_empty).await;
+}
+
+async fn refuse_removal(bench: &Fixture) {
+    bench.line("ring rm us", 8).await;
     bench.line("ring rm su", 2).await;
     bench.line("backup end us", 0).await;
     for keyspace in ["users-us", "users-then", "queues-us"] {
         bench.line(&format!("keyspace delete {keyspace} --yes"), 0).await;
     }
-    bench.line("ring rm us", 0).await;
-    until("one ring is left", TIMEOUT, async || bench.items("ring ls").await.len() == 1).await;
+    assert!(bench.line("ring rm us", 8).await.contains("still removes the keys"));
 }
 
 /// Searches a file, or all files below a directory. A running node may delete some meanwhile.
