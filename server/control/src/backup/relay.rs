@@ -188,6 +188,10 @@ impl RelayedBucket {
             false => Choice::Any,
         };
         let answer = self.relay.on_some_node(&self.ring, choice, exchange).await;
+        if answer.is_err() && matches!(choice, Choice::Only(_)) {
+            // That node may be gone, and callers look again before they repeat a put.
+            *self.mounted_on.lock() = None;
+        }
         answer.unwrap_or_else(|why| Err(Error::Unavailable { object: self.url.object(name), why }))
     }
 

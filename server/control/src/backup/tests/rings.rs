@@ -163,7 +163,7 @@ async fn the_relay_moves_large_objects_keeps_errors_and_tries_another_node() {
 }
 
 #[tokio::test]
-async fn a_put_to_a_folder_reaches_another_node_only_once_that_has_found_an_object() {
+async fn a_put_to_a_folder_goes_to_the_node_that_has_found_an_object_until_it_fails() {
     let (controller, nodes) = start_rings().await;
     let bucket = controller.backup.open_url("us", "/mnt/us/main").unwrap();
     nodes.refuses_relay.store(2, SeqCst);
@@ -176,7 +176,6 @@ async fn a_put_to_a_folder_reaches_another_node_only_once_that_has_found_an_obje
     assert_eq!(bucket.size("absent").await, Ok(None), "so would a node without the mount say");
     let error = bucket.put("next", Bytes::new()).await.unwrap_err();
     assert!(error.to_string().contains("through n3"), "{error}");
-    assert_eq!(bucket.size("delta").await, Ok(Some(0)));
     bucket.put("next", Bytes::new()).await.unwrap();
 }
 
