@@ -12,7 +12,7 @@ use coracle_proto::shard_map::{MarkedMap, NodeId};
 use coracle_proto::{rings, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_server_base::shard_map::MapCache;
-use coracle_server_planner::observed::ObservedState;
+use coracle_server_planner::observed::{ObservedState, has_majority};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -188,12 +188,12 @@ impl Publisher {
                     let why = format!("n{node} has not yet acknowledged a keyspace deletion");
                     return Err(try_again(why));
                 }
-                if observed.lock().stopped_rings.contains(&old.ring)
-                    && rings::nodes(map, old.ring).contains(&node)
+                if rings::nodes(map, old.ring).contains(&node)
+                    && self.may_serve_apart(map, old.ring)
                 {
                     let why = format!(
-                        "ring {} is out of reach, and may still serve a deleted keyspace named \
-                         {name}: repeat this once it is back or recovered; see coracle doctor",
+                        "ring {} is out of reach, and may still serve a deleted keyspace, whose name \
+                         may be {name}: repeat this once it is back or recovered; see coracle doctor",
                         rings::name(map, old.ring)
                     );
                     return Err(Fault::new(Reason::Conflict, why));
@@ -201,6 +201,15 @@ impl Publisher {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a ring may be cut off, with the majority of a shard on the other side.
+    fn may_serve_apart(&self, map: &v1::ShardMap, ring: u64) -> bool {
+        let local_id = self.identity_store.identity().map(|(_, node)| node.0);
+        let is_silent =
+            |id: &u64| Some(*id) != local_id && !self.commands.has_contact_with(NodeId(*id));
+        let silent = rings::nodes(map, ring).into_iter().filter(is_silent).collect();
+        rings::has_several(map) && rings::shards(map, ring).any(|it| !has_majority(it, &silent))
     }
 }
 
