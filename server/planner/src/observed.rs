@@ -618,7 +618,7 @@ fn hosts_voter(records: &RecordSet, ring: u64, node: u64) -> bool {
     replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
 }
 
-/// Returns whether a majority of a shard's voters is outside `silent`.
+/// Returns whether a majority of a shard's voters is outside `unreachable`.
 pub fn has_majority(shard: &v1::Shard, unreachable: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| replica.role() == v1::ReplicaRole::Voter);
     let (reachable, total) = voters.fold((0, 0), |(reachable, total), voter| {
