@@ -53,7 +53,7 @@ class OperationResult:
     """The result of one operation in a batch."""
 
     condition_failed: bool
-    """Whether this operation's condition failed."""
+    """Whether this operation's condition failed. Of several that are false, at least one says so."""
     current: Entry | None
     """The entry that failed the condition; `None` if the key was absent."""
     value_left_out: bool
