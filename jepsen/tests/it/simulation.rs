@@ -235,7 +235,7 @@ fn composed_disasters_lose_nothing_and_repeat_exactly() {
 #[test]
 fn composed_disasters_find_a_mutant_of_each_mechanism() {
     for (mutant, seed, rule) in [
-        ("recovery-keeps-series", "15", "two clusters never both acknowledge writes"),
+        ("recovery-keeps-series", "20", "two clusters never both acknowledge writes"),
         ("serves-before-looking", "1", "two clusters never both acknowledge writes"),
         ("promotes-unchecked", "215", "a promotion whose dry run has passed succeeds"),
     ] {
