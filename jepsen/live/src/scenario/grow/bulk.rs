@@ -7,7 +7,7 @@ use coracle_client::Client;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::testbed::noise::noise;
 
@@ -18,6 +18,9 @@ const POOL_BYTES: usize = 16 << 20;
 /// Concurrency and deadline of the writes.
 const WRITERS: usize = 32;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Least time for all writes. A node shrinks its log only every few seconds, and the disks have no
+/// room for much more than a fifth of the values in it.
+const WRITING_MIN: Duration = Duration::from_secs(45);
 /// Time that the slow scan spends on each value.
 const SCAN_PAUSE: Duration = Duration::from_millis(200);
 /// Number of last keys that are deleted once the scan has begun. It must still show them.
@@ -52,7 +55,9 @@ impl Bulk {
     }
 
     pub(super) async fn write(&self) -> Result<(), String> {
+        let began = Instant::now();
         let puts = (0..self.count).map(|number| async move {
+            sleep_until(began + WRITING_MIN.mul_f64(number as f64 / self.count as f64)).await;
             let put = self.client.put(key(number), self.value(number)).timeout(WRITE_TIMEOUT);
             put.await.map(drop).map_err(|error| format!("put {}: {error}", key(number)))
         });
