@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use coracle_client::admin::{
-    BackupSettings, BalancingChange, ClusterOperation, NewKeyspace, OperationState, SplitAt,
+    BackupSettings, BalancingChange, ClusterOperation, MergeStep, NewKeyspace, OperationState,
+    SplitAt,
 };
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Admin, Client, ClusterMap, Error, NodeId, ShardId};
@@ -98,8 +99,7 @@ pub async fn run(site: &mut impl Site, client: &Client, bucket: &str) -> Result<
     conclude(site, "creates a keyspace", created)?;
     let halves = split(&admin).await;
     let [left, right] = conclude(site, "splits a shard", halves)?;
-    let merge = async || admin.merge_shards(left, right, false).await.map(|it| it.operation);
-    let merged = operate(&admin, merge).await;
+    let merged = merge(&admin, left, right).await;
     conclude(site, "merges two shards", merged)?;
     let grown = take_in_nodes(site, &admin).await;
     conclude(site, "takes in a node", grown)?;
@@ -157,6 +157,20 @@ async fn split(admin: &Admin) -> Result<[ShardId; 2], String> {
         right.map(|right| [id, right.id]).ok_or_else(|| "the map lacks the new shard".to_owned())
     })
     .await
+}
+
+/// Merges two shards. The controller may at first give up for a mishap that has just ended.
+async fn merge(admin: &Admin, left: ShardId, right: ShardId) -> Result<(), String> {
+    let begin = async || admin.merge_shards(left, right, false).await.map(|it| it.operation);
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let ended = await_end(admin, &begin).await?;
+        let has_begun = ended.merge.as_ref().is_none_or(|it| it.step != MergeStep::Gather);
+        if ended.state == OperationState::Done || has_begun || Instant::now() >= deadline {
+            return require_done(&ended);
+        }
+        sleep(POLL).await;
+    }
 }
 
 /// Adds one node, or as many as the shards lack, and sees that the last one gets a replica.
@@ -245,12 +259,23 @@ async fn operate(
     admin: &Admin,
     begin: impl AsyncFn() -> Result<Option<ClusterOperation>, Error>,
 ) -> Result<(), String> {
+    require_done(&await_end(admin, begin).await?)
+}
+
+/// Begins an operation, and returns it once it has ended.
+async fn await_end(
+    admin: &Admin,
+    begin: impl AsyncFn() -> Result<Option<ClusterOperation>, Error>,
+) -> Result<ClusterOperation, String> {
     let id = eventually(async || begin().await.map_err(text)).await?.ok_or("nothing began")?.id;
     let ended = eventually(async || match admin.operation(id).await.map_err(text)? {
         Some(operation) if operation.has_ended() => Ok(operation),
         other => Err(format!("it does not end: {other:?}")),
     });
-    let ended = ended.await?;
+    ended.await
+}
+
+fn require_done(ended: &ClusterOperation) -> Result<(), String> {
     if ended.state == OperationState::Done { Ok(()) } else { Err(format!("{ended:?}")) }
 }
 

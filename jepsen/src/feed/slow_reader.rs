@@ -118,6 +118,8 @@ async fn on_processes(testbed: &mut Testbed, pause: Duration) -> Result<(), Stri
             false => testbed.violation(point),
         }
     }
+    // `doctor` would go on reporting its gap.
+    reader.subscribe(NAME).remove().await.map_err(text)?;
     Ok(())
 }
 

@@ -77,7 +77,8 @@ pub(super) fn run(servers: &Servers, lasts: Duration) -> Result<bool, String> {
     })
 }
 
-/// Kills the leader of the only data shard, and returns the longest time without a write.
+/// Kills the leader of the only data shard until writes resume, and returns the longest time without
+/// one.
 async fn kill_leader(testbed: &mut Testbed, ledger: &Ledger) -> Result<Duration, String> {
     let (ShardId(shard), victim) = until("the shard has a leader", PATIENCE, async || {
         let mut leaders = testbed.cluster.leaders().await.into_iter();
@@ -87,11 +88,13 @@ async fn kill_leader(testbed: &mut Testbed, ledger: &Ledger) -> Result<Duration,
     let began = Instant::now();
     testbed.cluster.kill(victim.at)?;
     // Each caller may still get one answer of the old leader.
-    until("writes resume", PATIENCE, async || match ledger.since(shard, began) as u64 {
+    let gap = until("writes resume", PATIENCE, async || match ledger.since(shard, began) as u64 {
         writes if writes > CALLERS => Ok(ledger.longest_gap(shard, began, Instant::now())),
         writes => Err(format!("{writes} have succeeded")),
     })
-    .await
+    .await?;
+    testbed.cluster.restart(victim.at)?;
+    Ok(gap)
 }
 
 /// Reads and conditionally writes random keys of one caller. Fails if a get does.
