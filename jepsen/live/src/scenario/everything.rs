@@ -53,7 +53,10 @@ async fn all_steps(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     step(testbed, "restart the nodes one by one", steps::restart).await?;
     step(testbed, "switch over to a standby", switchover::run).await?;
     load::stop(testbed).await?;
-    step(testbed, "lose the cluster and restore it", recovery::run).await
+    step(testbed, "lose the cluster and restore it", recovery::run).await?;
+    // `doctor` would go on reporting the quota, and the restored subscription of the stopped load.
+    testbed.operator.run("limit rm small").await?;
+    testbed.operator.run("subscription seek subscription --now").await
 }
 
 /// Runs a step, and then checks what must hold after each.
