@@ -63,7 +63,7 @@ pub use quantiles::Quantiles;
 /// Maximum number of problems that are printed for one check.
 const LINES_MAX: usize = 10;
 /// Deadline for the meta group to have a leader; many elections on a busy machine.
-const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Polling interval.
 const POLL: Duration = Duration::from_millis(100);
 

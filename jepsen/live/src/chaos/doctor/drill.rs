@@ -72,6 +72,8 @@ pub(super) struct Drill {
     pub(super) commands: usize,
     /// Whether the diagnosis has been clean after the remedy.
     pub(super) is_mended: bool,
+    /// The ring of the last node, whose twin the epilogue adds.
+    pub(super) last_ring: &'static str,
     pub(super) placeholders: Placeholders,
     prometheus: Prometheus,
     expected: Expected,
@@ -97,6 +99,7 @@ impl Drill {
             report: Report::default(),
             commands: 0,
             is_mended: false,
+            last_ring: "default",
             placeholders: Placeholders::default(),
             prometheus,
             expected,

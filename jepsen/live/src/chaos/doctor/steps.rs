@@ -1,5 +1,6 @@
 //! Defines the steps of a case, and runs them on their own cluster under a light load.
 
+use coracle_jepsen_check::ring;
 use std::path::Path;
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ impl Steps {
             result = drill.check_mended().await;
         }
         if result.is_ok() {
-            result = drill.testbed.run_epilogue().await;
+            result = ring::scope(drill.last_ring, drill.testbed.run_epilogue()).await;
         }
         drill.report.check(result);
         drill.report.fail_with(drill.testbed.cluster.unexpected_exit());

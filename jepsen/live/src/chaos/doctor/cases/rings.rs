@@ -9,6 +9,7 @@ use crate::case::Case;
 use crate::chaos::doctor::drill::{Drill, Expected};
 use crate::chaos::doctor::steps::{Steps, case};
 use crate::chaos::doctor::testbed::{Equipment, Layout};
+use crate::testbed::{CONTROLLER_TIMEOUT, until};
 
 /// Index of n6, the last node of the ring `us`.
 const N6: usize = 5;
@@ -55,7 +56,10 @@ async fn add_ring(drill: &mut Drill) -> Result<(), String> {
     for _ in 0..3 {
         testbed.cluster.add_as(&drill.inputs.program, region_flag("iad")).await?;
     }
-    testbed.operator.run_line("coracle ring create us --regions iad --shards 3 --yes").await?;
+    drill.last_ring = "us";
+    let line = "coracle ring create us --regions iad --shards 3 --yes";
+    let create = async || testbed.operator.run_line(line).await;
+    until("the controller hears the new nodes", CONTROLLER_TIMEOUT, create).await?;
     testbed.operator.run_line("coracle keyspace create users-us --ring us").await.map(drop)
 }
 
