@@ -43,8 +43,6 @@ const EXCUSED: &[&str] = &[
     "key_beside_data",
     // Plain and encrypted nodes and backups are mixed on purpose.
     "not_encrypted",
-    // The epilogue backs up only one ring.
-    "ring_without_backup",
     // It reports for five minutes what the scenario has done to the leaders.
     "leader_flapping",
     // The workloads fail some work on purpose, and their clients have stopped.

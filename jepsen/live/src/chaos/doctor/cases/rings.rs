@@ -63,6 +63,19 @@ async fn add_ring(drill: &mut Drill) -> Result<(), String> {
     testbed.operator.run_line("coracle keyspace create users-us --ring us").await.map(drop)
 }
 
+/// Gives rings a backup. Every case ends with one for each, since the epilogue backs up only `us`.
+async fn back_up(drill: &Drill, rings: &[&str]) -> Result<(), String> {
+    let bucket = drill.testbed.extras.bucket();
+    fs::create_dir_all(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
+    for ring in rings {
+        let to = bucket.display();
+        let line = format!("coracle backup create {ring} --ring {ring} --to '{to}' --every 1d");
+        let create = async || drill.testbed.operator.run_line(&line).await;
+        until("the controller reaches the ring", CONTROLLER_TIMEOUT, create).await?;
+    }
+    Ok(())
+}
+
 /// Lets n1 to n3 drop the traffic of these nodes only.
 async fn cut_from(drill: &Drill, nodes: &[NodeId]) -> Result<(), String> {
     let cluster = &drill.testbed.cluster;
@@ -79,7 +92,8 @@ async fn cut(drill: &mut Drill) -> Result<(), String> {
     cut_from(drill, &[4, 5, 6].map(NodeId)).await?;
     drill.observe().await?;
     drill.follow_advice("repair the network");
-    cut_from(drill, &[]).await
+    cut_from(drill, &[]).await?;
+    back_up(drill, &["default", "us"]).await
 }
 
 async fn abroad(drill: &mut Drill) -> Result<(), String> {
@@ -90,20 +104,16 @@ async fn abroad(drill: &mut Drill) -> Result<(), String> {
     drill.observe().await?;
     drill.check_evidence("on n6 in ams").await?;
     drill.follow_advice("its true --region");
-    drill.testbed.restart_as(N6, &drill.inputs.program, region_flag("iad")).await
+    drill.testbed.restart_as(N6, &drill.inputs.program, region_flag("iad")).await?;
+    back_up(drill, &["default", "us"]).await
 }
 
 async fn without_backup(drill: &mut Drill) -> Result<(), String> {
-    let bucket = drill.testbed.extras.bucket();
-    fs::create_dir(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
-    let create = |ring: &str| {
-        format!("coracle backup create {ring} --ring {ring} --to '{}' --every 1d", bucket.display())
-    };
     add_ring(drill).await?;
     drill.begin().await?;
-    drill.testbed.operator.run_line(&create("default")).await?;
+    back_up(drill, &["default"]).await?;
     drill.restart_clock();
     drill.observe().await?;
     drill.follow_advice("--ring us");
-    drill.testbed.operator.run_line(&create("us")).await.map(drop)
+    back_up(drill, &["us"]).await
 }
