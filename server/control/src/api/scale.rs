@@ -34,6 +34,8 @@ impl Api<'_> {
 
     pub(super) async fn handle_set_scale(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetScaleRequest = decode(bytes)?;
+        // A size needs every node's slot, which a new controller does not know yet.
+        self.controller.poll_unheard_nodes().await;
         let observed = self.observed.lock().clone();
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         // Automatic steps are left to the loop, which knows the jobs.

@@ -20,14 +20,20 @@ impl Controller {
     /// Polls all nodes.
     pub(crate) async fn poll_nodes(&self) {
         loop {
-            self.collect_reports().await;
+            self.collect_reports(|_| true).await;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn collect_reports(&self) {
+    /// Polls the nodes that have not reported in this term, without waiting for their turn.
+    pub(crate) async fn poll_unheard_nodes(&self) {
+        self.collect_reports(|node| !self.observed.lock().reported_at.contains_key(&node)).await;
+    }
+
+    async fn collect_reports(&self, is_asked: impl Fn(u64) -> bool) {
         let Some(map) = self.map.current() else { return };
-        let probes = map.nodes().map(|node| node.id).map(|node| async move {
+        let asked = map.nodes().map(|node| node.id).filter(|node| is_asked(node.0));
+        let probes = asked.map(|node| async move {
             let probe = peer::Probe { node: true, ..Default::default() };
             let reply = self.nodes.send(node, Kind::Probe(probe), PUBLISH_TIMEOUT).await.ok()?;
             let report = match reply.body.is_empty() {

@@ -1,9 +1,11 @@
 //! Tests what becomes of a controller when its term ends.
 
+use coracle_proto::formats;
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::FutureExt;
 
 use super::*;
+use crate::SlotReport;
 use crate::leadership::Term;
 
 #[tokio::test]
@@ -68,4 +70,26 @@ async fn an_ended_term_clears_its_gauges_at_once_and_finishes_its_turns() {
     tokio::time::pause();
     timeout(2 * COMMAND_TIMEOUT, loops).await.expect("the loops end after them");
     assert_eq!(asked(), 2, "and begin no others");
+}
+
+/// Nodes whose slots follow their ids.
+struct Slotted;
+
+impl ScriptedPeers for Slotted {
+    fn answer(&self, node: u64, _: Kind) -> Answered {
+        let report = peer::NodeReport { slot: u32::try_from(node - 1).ok(), ..Default::default() };
+        Ok(peer::CommandDone { body: report.encode_to_vec().into(), ..Default::default() })
+    }
+}
+
+#[tokio::test]
+async fn a_size_is_accepted_before_the_first_poll_of_a_term() {
+    let map = v1::ShardMap { active_version: formats::FULLER_RECORDS, ..first_map() };
+    let (controller, _) = start_with(map.clone(), Arc::new(Slotted)).await;
+    controller.map.update_from_proto(&map).expect("a valid map");
+    controller.plane.report_slot(SlotReport { slot: 0, cpu_permille: Arc::new(|| None) });
+    let size = v1::SetScaleRequest { min: 4, max: 8, ..Default::default() };
+    let kind = Some(peer::elastic::Kind::SetScale(size.encode_to_vec().into()));
+    let request = Kind::Elastic(peer::Elastic { kind, ..Default::default() });
+    assert_eq!(controller.plane.handle_command(request).await.error, "");
 }
