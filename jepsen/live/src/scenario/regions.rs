@@ -47,6 +47,9 @@ pub struct Options {
     /// Test a ring on each of two continents instead, with TLS
     #[arg(long)]
     pub rings: bool,
+    /// How long the link between the continents is cut (default: 300, or 20 with --quick)
+    #[arg(long, value_name = "SECONDS", requires = "rings", value_parser = clap::value_parser!(u64).range(2..=604_800))]
+    pub cut_seconds: Option<u64>,
     /// Binary of a release whose client must work too; repeatable. The last is also upgraded
     #[arg(long, value_name = "FILE")]
     pub old: Vec<PathBuf>,

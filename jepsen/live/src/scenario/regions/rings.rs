@@ -30,6 +30,8 @@ const PUTS: usize = 501;
 const RATIO_MAX: f64 = 1.5;
 /// Deadline for a change to reach a watch, a worker or a subscriber.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most rounds of calls in each half of a cut, so that a cut of hours is a light load.
+const ROUNDS_MAX: u32 = 2_000;
 
 /// Runs the scenario, and returns whether it passed. It begins on the last of the `old` programs.
 pub(super) fn run(
@@ -38,6 +40,7 @@ pub(super) fn run(
     round_trip: Duration,
 ) -> Result<bool, String> {
     let (kills, cut_s) = if options.quick { (5, 20) } else { (21, 300) };
+    let cut_s = options.cut_seconds.unwrap_or(cut_s);
     in_directory("rings", options.program.clone(), options.dir.as_deref(), async |operator| {
         let first = old.last().unwrap_or(&operator.program).clone();
         let regions = [[EUROPE; 3], [AMERICA; 3]].concat();
@@ -217,6 +220,7 @@ async fn use_for(
 ) -> Vec<String> {
     let (began, mut failed) = (Instant::now(), Vec::new());
     while began.elapsed() < lasts {
+        sleep(lasts / ROUNDS_MAX).await;
         for (side, client) in (0..SIDES.len()).cycle().zip(clients) {
             let (region, users) = (SIDES[side].0, client.keyspace(SIDES[side].1));
             match timeout(DELIVERY_TIMEOUT, use_features(&users, marks, side)).await {
