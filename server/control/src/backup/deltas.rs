@@ -54,6 +54,8 @@ struct Destination {
     writer: DeltaWriter,
     /// The state of the last delta that this task has put.
     state: Option<State>,
+    /// The last delta that this task has put or found.
+    last: Option<DeltaName>,
     cursors: Cursors,
     /// When the series last showed no other writer; `None` at first, and while it shows one.
     looked_at: Option<Instant>,
@@ -64,8 +66,11 @@ struct Destination {
 impl Destination {
     /// Returns an object that shows whether a folder is mounted, if there is one.
     fn sign_of_mount(&self, entry: &Entry) -> Option<String> {
-        let manifest = || layout::manifest(&layout::base(&self.series, entry.base_version()));
-        (entry.complete.is_some() && self.bucket.url().is_folder()).then(manifest)
+        let sign = match entry.complete {
+            Some(_) => Some(layout::manifest(&layout::base(&self.series, entry.base_version()))),
+            None => self.last.map(|name| layout::delta(&self.series, name.from, name.to)),
+        };
+        sign.filter(|_| self.bucket.url().is_folder())
     }
 }
 
@@ -97,6 +102,7 @@ impl BackupControl {
             series,
             writer,
             state: None,
+            last: None,
             cursors: Cursors::default(),
             looked_at: None,
             forecast: Forecast::FIRST,
@@ -183,7 +189,7 @@ impl BackupControl {
         }
         let put = self.put_delta(entry, to, &delta).await;
         let stored_bytes = put.inspect_err(|_| to.forecast.shorten(name))?;
-        to.state = Some(delta.state);
+        (to.state, to.last) = (Some(delta.state), Some(name));
         let record = |backups: &mut Backups| {
             if let Some(entry) = same_backup(backups, entry) {
                 chain::advance(&mut entry.chain, &next, name.to, stored_bytes);
@@ -326,19 +332,28 @@ impl BackupControl {
     }
 
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.
-    async fn check_destination(&self, entry: &Entry, to: &Destination) -> Result<(), Fault> {
+    async fn check_destination(&self, entry: &Entry, to: &mut Destination) -> Result<(), Fault> {
         self.check_key(entry).map_err(unusable)?;
-        let Some(manifest) = to.sign_of_mount(entry) else { return Ok(()) };
-        match to.bucket.size(&manifest).await {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(unusable(format!(
-                "the controller does not see {}: mount one shared file system there on all nodes, \
-                 or if that base was removed: coracle backup now {}",
-                to.bucket.url().object(&manifest),
-                entry.settings.name
-            ))),
-            Err(error) => Err(unusable(format!("the controller cannot write a delta: {error}"))),
-        }
+        let failed = |error| unusable(format!("the controller cannot write a delta: {error}"));
+        let missing = match to.sign_of_mount(entry) {
+            Some(sign) => {
+                let size = to.bucket.size(&sign).await.map_err(failed)?;
+                size.is_none().then(|| to.bucket.url().object(&sign))
+            }
+            // Another task has written the deltas so far.
+            None if to.bucket.url().is_folder() && entry.chain.cursor != entry.chain.began => {
+                let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
+                to.last = series.newest().await.map_err(failed)?;
+                to.last.is_none().then(|| format!("the deltas in {}", to.bucket.url()))
+            }
+            None => None,
+        };
+        let Some(missing) = missing else { return Ok(()) };
+        Err(unusable(format!(
+            "the controller does not see {missing}: mount one shared file system there on all \
+             nodes, or after a removal: coracle backup now {}",
+            entry.settings.name
+        )))
     }
 
     /// Builds what a restore to the version `to` needs besides the changes.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::cluster::{ALLOWED, Nodes, next_controller, start};
+use super::cluster::{ALLOWED, FOLDER, Nodes, next_controller, start};
 use super::{backup, complete, create, run_until, single};
 use crate::backup::record::Backups;
 use crate::backup::testing::keyspace;
@@ -194,6 +194,39 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
     check_chain(&controller, &nodes, &feed).await;
     let deltas = backup(&controller).await.deltas.unwrap();
     assert!(deltas.restorable_ms >= HybridTime(last).ms() && deltas.gaps.is_empty(), "{deltas:?}");
+}
+
+#[tokio::test]
+async fn no_delta_goes_to_a_folder_that_loses_its_mount_before_the_first_base() {
+    let ((controller, nodes), feed) = (start().await, Arc::new(Feed::default()));
+    controller.plane.set_change_feed(feed.clone());
+    finalize(&controller).await;
+    nodes.stuck_shard.store(1, SeqCst);
+    let settings = v1::BackupSettings { url: FOLDER.to_owned(), ..continuous("main") };
+    create(&controller, settings).await.unwrap();
+    let deltas = || nodes.buckets.objects().into_keys().filter(|name| name.contains("/delta/"));
+    let is_unmounted = AtomicBool::new(false);
+    run_until(&controller, async || {
+        if deltas().next().is_some() {
+            assert!(!is_unmounted.swap(true, SeqCst), "a delta went to the node's own disk");
+            deltas().for_each(|name| drop(nodes.buckets.remove(&name)));
+            feed.write(soon(), Some("later".into()));
+        }
+        backup(&controller).await.deltas.is_some_and(|it| it.error.contains("does not see"))
+    })
+    .await;
+
+    let controller = next_controller(&controller, &nodes);
+    controller.plane.set_change_feed(feed.clone());
+    run_until(&controller, async || {
+        assert_eq!(deltas().next(), None, "the next controller has no mount either");
+        backup(&controller).await.deltas.is_some_and(|it| it.error.contains("see the deltas"))
+    })
+    .await;
+
+    nodes.stuck_shard.store(0, SeqCst);
+    run_until(&controller, async || deltas().next().is_some()).await;
+    assert!(backup(&controller).await.complete.is_some(), "only a base ends the refusal");
 }
 
 #[tokio::test]
