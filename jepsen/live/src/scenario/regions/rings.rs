@@ -207,7 +207,8 @@ async fn cut(
     for client in clients {
         client.close().await;
     }
-    testbed.operator.run("doctor --wait 120s").await
+    // The American backup writes one delta for each minute of the cut, in about a second.
+    testbed.operator.run(&format!("doctor --wait {}s", 120 + lasts.as_secs() / 20)).await
 }
 
 /// Lets the clients, which alternate between the continents, work for a while. Returns what has
