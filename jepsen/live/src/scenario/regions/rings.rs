@@ -208,7 +208,7 @@ async fn cut(
         client.close().await;
     }
     // The American backup writes one delta for each minute of the cut, in about a second.
-    testbed.operator.run(&format!("doctor --wait {}s", 120 + lasts.as_secs() / 20)).await
+    testbed.operator.run(&format!("doctor --wait {}s", (lasts.as_secs() / 20).max(120))).await
 }
 
 /// Lets the clients, which alternate between the continents, work for a while. Returns what has
