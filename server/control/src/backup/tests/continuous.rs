@@ -207,7 +207,9 @@ async fn no_delta_goes_to_a_folder_that_loses_its_mount_before_the_first_base() 
     let deltas = || nodes.buckets.objects().into_keys().filter(|name| name.contains("/delta/"));
     let is_unmounted = AtomicBool::new(false);
     run_until(&controller, async || {
-        if deltas().next().is_some() {
+        // A delta's state is put first, so only the cursor shows that all of it is there.
+        let peer::DeltaChain { began, cursor, .. } = chain(&controller).await;
+        if cursor != began && deltas().next().is_some() {
             assert!(!is_unmounted.swap(true, SeqCst), "a delta went to the node's own disk");
             deltas().for_each(|name| drop(nodes.buckets.remove(&name)));
             feed.write(soon(), Some("later".into()));
