@@ -35,7 +35,7 @@ use coracle_proto::formats;
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, Shard, ShardId, ShardMap};
-use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
+use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
@@ -250,8 +250,8 @@ impl Retention {
         }
     }
 
-    /// Updates the holds that watches and scans need on the shards that this node serves. It reads
-    /// no cursors, so it also works while another shard is down.
+    /// Updates the holds that watches and scans need on the shards that this node serves, and holds
+    /// new keyspaces for backups. It reads no cursors, so it also works while another shard is down.
     pub async fn hold_for_watches(&self) {
         self.peers.router().scans.expire();
         if self.peers.check_enabled().is_err() {
@@ -270,6 +270,9 @@ impl Retention {
                 // With the same `read_at`, this cannot undo a round.
                 let (mut subscribed, read_at) = group.holds_with_read_at();
                 subscribed.retain(|hold| !hold.is_for_watches());
+                if let Ok(map) = self.peers.router().current_map() {
+                    backups::add_missing(&mut subscribed, logged_keyspaces(&map, group));
+                }
                 self.replicate(group, subscribed, read_at).await;
             }));
         }
@@ -415,11 +418,7 @@ impl Retention {
             return Need::Nothing;
         };
         match ask(ring).await {
-            Ok(Some(cursor)) => {
-                let ids = map.ring(ring).keyspaces().map(|keyspace| keyspace.id.0);
-                let keyspaces = ids.filter(|id| watchable_history_ms(map, *id).is_some()).collect();
-                Need::Changes { keyspaces, cursor }
-            }
+            Ok(Some(cursor)) => Need::Changes { cursor },
             Ok(None) => Need::Nothing,
             Err(_) => Need::Unknown,
         }
@@ -561,7 +560,9 @@ impl Retention {
         if !self.has_current_holds(group).await {
             return;
         }
-        let mut holds = need.add_to(subscribed, &group.holds());
+        let Ok(map) = self.peers.router().current_map() else { return };
+        let logged: Vec<u32> = logged_keyspaces(&map, group).collect();
+        let mut holds = need.add_to(subscribed, &group.holds(), &logged);
         holds.retain(|hold| group.settings_revision(hold.keyspace) != REVISION_DELETED);
         self.replicate(group, holds, read_at).await;
     }
@@ -591,7 +592,7 @@ impl Retention {
         });
         let mut holds = watches.add_to(holds, (shard, &held), history_ms, router.now_ms());
         // A shard takes no more, so further ones would always seem to be missing.
-        holds.truncate(KEYSPACES_MAX);
+        backups::truncate(&mut holds);
         if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
             return;
         }
@@ -696,6 +697,14 @@ fn of_ring(map: &ShardMap, ring: RingId) -> String {
     }
 }
 
+/// Returns the keyspaces whose changes a shard logs.
+fn logged_keyspaces(map: &ShardMap, group: &Group) -> impl Iterator<Item = u32> {
+    let keyspaces = rings::of_group(group).into_iter().flat_map(|ring| map.ring(ring).keyspaces());
+    keyspaces.map(|keyspace| keyspace.id.0).filter(|id| {
+        watchable_history_ms(map, *id).is_some() && group.settings_revision(*id) != REVISION_DELETED
+    })
+}
+
 fn holds_of(map: &ShardMap, ring: RingId, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
     let cursors = subscriptions.iter().filter_map(|subscription| {
         let keyspace = held_id(map, ring, &subscription.settings)?.0;
@@ -718,7 +727,7 @@ fn holders_of(
         Some(Holder { keyspace, version: it.lowest, name })
     });
     let mut holders: Vec<Holder> = subscribed.collect();
-    if let Need::Changes { cursor, .. } = need {
+    if let Need::Changes { cursor } = need {
         let name = format!("a continuous backup{of_ring}");
         holders.push(Holder { keyspace: None, version: *cursor, name });
     }

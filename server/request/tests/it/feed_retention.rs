@@ -546,3 +546,32 @@ async fn history_waits_for_a_backup_although_a_previous_leader_scanned_later() {
     assert_eq!(versions(&read(&nodes.two, request(1, cursor)).await.unwrap()), [first, second]);
     nodes.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn history_waits_for_a_backup_in_a_keyspace_that_is_newer_than_the_controllers_last_answer() {
+    for has_rounds in [true, false] {
+        let nodes = Nodes::start().await;
+        let group = nodes.one.host.group(ShardId(1)).unwrap();
+        let before = retention(&nodes.one, false);
+        let cursor = write(&nodes.one, 1, "in a delta").await;
+        before.set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
+        before.round_for_backup(DEFAULT_RING_ID).await.unwrap();
+        assert!(group.holds().iter().all(|hold| hold.keyspace != 4));
+
+        install(&nodes, "rows", shard_map(2));
+        // As after a restart, this one has never had an answer.
+        let after = retention(&nodes.one, false);
+        let cut = |_| ready(Err(Fault::new(Reason::NoQuorum, "the link is cut"))).boxed();
+        after.set_backup_cursor(Arc::new(cut));
+        for _ in 0..3 {
+            match has_rounds {
+                true => after.round().await.unwrap(),
+                false => after.hold_for_watches().await,
+            }
+            nodes.clock.advance(MINUTE * 30);
+            write(&nodes.one, 1, "moves the shard's clock").await;
+        }
+        assert_eq!([group.threshold(1), group.threshold(4)], [cursor; 2], "rounds: {has_rounds}");
+        nodes.stop().await;
+    }
+}

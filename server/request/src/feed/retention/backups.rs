@@ -1,10 +1,15 @@
 //! Decides which holds the deltas of continuous backups need.
+//!
+//! Only the controller knows the backups, and a ring can be cut off from it for hours. So each shard
+//! also gets a *marker*: a hold at the backups' cursor on the system keyspace, of which it stores
+//! nothing. From the marker, any later leader can hold a keyspace that the last answer did not cover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::RingId;
+use coracle_proto::shard_map::{RingId, SYSTEM_KEYSPACE};
+use coracle_raft::apply::history::KEYSPACES_MAX;
 use coracle_raft::command::Hold;
 use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
@@ -13,6 +18,8 @@ use crate::scan_holds::is_only_for_scans;
 
 /// Time for which shards keep changes that no delta has. Beyond it, the backup has a gap.
 const KEEP_MS: u64 = 24 * 3_600 * 1_000;
+/// The keyspace of the marker.
+const MARKER: u32 = SYSTEM_KEYSPACE.0;
 
 /// Asks the controller for the lowest cursor of a ring's continuous backups; `None` if it has none.
 pub type AskBackupCursor =
@@ -23,29 +30,28 @@ pub type AskBackupCursor =
 pub(super) enum Need {
     /// There is none.
     Nothing,
-    /// They need the changes of these keyspaces above `cursor`.
-    Changes { keyspaces: Vec<u32>, cursor: u64 },
+    /// They need the changes above `cursor`.
+    Changes { cursor: u64 },
     /// The controller did not answer.
     Unknown,
 }
 
 impl Need {
-    /// Adds the holds of backups to those of subscriptions, and orders them by keyspace. `held` are
-    /// the shard's present holds.
-    pub(super) fn add_to(&self, subscribed: Vec<Hold>, held: &[Hold]) -> Vec<Hold> {
+    /// Adds the holds of backups on the ring's `logged` keyspaces to those of subscriptions, and
+    /// orders them by keyspace. `held` are the shard's present holds.
+    pub(super) fn add_to(&self, subscribed: Vec<Hold>, held: &[Hold], logged: &[u32]) -> Vec<Hold> {
+        let at = |cursor| [MARKER].iter().chain(logged).map(move |id| hold_at(*id, cursor));
         let needed: Vec<Hold> = match self {
             Need::Nothing => return subscribed,
             _ if Mutant::DropsBackupHold.enabled() => return subscribed,
-            Need::Changes { keyspaces, cursor } => {
-                let hold = |id: &u32| Hold { keyspace: *id, version: *cursor, keep_ms: KEEP_MS };
-                keyspaces.iter().map(hold).collect()
-            }
-            // Any hold that lasts this long may be a backup's.
+            Need::Changes { cursor } => at(*cursor).collect(),
+            // Any hold that lasts this long may be a backup's: releases before 0.6.0 set no marker.
             Need::Unknown => {
                 let may_be_needed = |hold: &Hold| {
                     hold.keep_ms >= KEEP_MS && !hold.is_for_watches() && !is_only_for_scans(hold)
                 };
-                held.iter().copied().filter(may_be_needed).collect()
+                let marked = marked_cursor(held).into_iter().flat_map(at);
+                held.iter().copied().filter(may_be_needed).chain(marked).collect()
             }
         };
         let mut holds: BTreeMap<u32, Hold> = BTreeMap::new();
@@ -58,6 +64,30 @@ impl Need {
     }
 }
 
+/// Adds a hold for each `logged` keyspace that has none, if `holds` have the marker.
+pub(super) fn add_missing(holds: &mut Vec<Hold>, logged: impl Iterator<Item = u32>) {
+    let Some(cursor) = marked_cursor(holds) else { return };
+    let known: BTreeSet<u32> = holds.iter().map(|hold| hold.keyspace).collect();
+    holds.extend(logged.filter(|id| !known.contains(id)).map(|id| hold_at(id, cursor)));
+    holds.sort_by_key(|hold| hold.keyspace);
+}
+
+/// Shortens `holds` to as many as a shard takes. The marker goes first, because it keeps no data.
+pub(super) fn truncate(holds: &mut Vec<Hold>) {
+    if holds.len() > KEYSPACES_MAX {
+        holds.retain(|hold| hold.keyspace != MARKER);
+        holds.truncate(KEYSPACES_MAX);
+    }
+}
+
+fn marked_cursor(holds: &[Hold]) -> Option<u64> {
+    holds.iter().find(|hold| hold.keyspace == MARKER).map(|hold| hold.version)
+}
+
+fn hold_at(keyspace: u32, version: u64) -> Hold {
+    Hold { keyspace, version, keep_ms: KEEP_MS }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -68,16 +98,43 @@ mod tests {
 
     #[test]
     fn a_backup_holds_every_logged_keyspace_and_shortens_no_subscription() {
-        let need = Need::Changes { keyspaces: (1..=1_000).collect(), cursor: 50 };
-        let holds = need.add_to(vec![hold(1, 40, 7), hold(2, 60, 2 * KEEP_MS)], &[]);
-        let first = [hold(1, 40, KEEP_MS), hold(2, 50, 2 * KEEP_MS), hold(3, 50, KEEP_MS)];
-        assert_eq!((holds.len(), &holds[..3]), (1_000, &first[..]));
+        let subscribed = vec![hold(1, 40, 7), hold(2, 60, 2 * KEEP_MS)];
+        let holds = Need::Changes { cursor: 50 }.add_to(subscribed, &[], &[1, 2, 3]);
+        let all = [hold_at(MARKER, 50), hold_at(1, 40), hold(2, 50, 2 * KEEP_MS), hold_at(3, 50)];
+        assert_eq!(holds, all);
+    }
+
+    #[test]
+    fn the_marker_displaces_no_keyspace() {
+        let logged: Vec<u32> = (1..=1_000).collect();
+        let mut holds = Need::Changes { cursor: 50 }.add_to(Vec::new(), &[], &logged);
+        truncate(&mut holds);
+        assert!(holds.iter().map(|hold| hold.keyspace).eq(logged));
     }
 
     #[test]
     fn only_an_answer_of_the_controller_ends_the_holds() {
-        let held = [hold(1, 50, KEEP_MS), hold(2, 50, 7), hold(3, 50, Hold::WATCH_KEEP_MS)];
-        assert_eq!(Need::Unknown.add_to(vec![hold(1, 90, 7)], &held), [hold(1, 50, KEEP_MS)]);
-        assert!(Need::Nothing.add_to(Vec::new(), &held).is_empty());
+        let held = [hold_at(1, 50), hold(2, 50, 7), hold(3, 50, Hold::WATCH_KEEP_MS)];
+        assert_eq!(Need::Unknown.add_to(vec![hold(1, 90, 7)], &held, &[1, 2, 3]), [hold_at(1, 50)]);
+        assert!(Need::Nothing.add_to(Vec::new(), &[hold_at(MARKER, 50)], &[1]).is_empty());
+    }
+
+    #[test]
+    fn without_an_answer_only_the_marker_holds_further_keyspaces() {
+        let marker = Need::Changes { cursor: 50 }.add_to(Vec::new(), &[], &[]);
+        let holds = Need::Unknown.add_to(vec![hold(2, 70, 7)], &marker, &[1, 2]);
+        assert_eq!(holds, [MARKER, 1, 2].map(|keyspace| hold_at(keyspace, 50)));
+
+        let mut subscribed = vec![hold(2, 70, 7 * KEEP_MS)];
+        assert_eq!(Need::Unknown.add_to(Vec::new(), &subscribed, &[1, 2]), subscribed);
+        add_missing(&mut subscribed, 1..=2);
+        assert_eq!(subscribed.len(), 1);
+    }
+
+    #[test]
+    fn between_rounds_a_hold_that_has_yielded_stays_raised() {
+        let mut holds = vec![hold_at(MARKER, 50), hold_at(2, 90)];
+        add_missing(&mut holds, 1..=2);
+        assert_eq!(holds, [hold_at(MARKER, 50), hold_at(1, 50), hold_at(2, 90)]);
     }
 }
