@@ -208,7 +208,16 @@ async fn cut(
         client.close().await;
     }
     // The American backup writes one delta for each minute of the cut, in about a second.
-    testbed.operator.run(&format!("doctor --wait {}s", (lasts.as_secs() / 20).max(120))).await
+    testbed.operator.run(&format!("doctor --wait {}s", (lasts.as_secs() / 20).max(120))).await?;
+    // Only the logs still tell of a gap that a new base has ended.
+    let mut gaps = Vec::new();
+    for at in testbed.nodes_of(EUROPE) {
+        let log = std::fs::read_to_string(testbed.cluster.log(at));
+        let log = log.map_err(|error| format!("read the log of n{}: {error}", at + 1))?;
+        gaps.extend(log.lines().filter(|line| line.contains("have a gap")).map(str::to_owned));
+    }
+    testbed.check("the backups catch up without a gap", &gaps);
+    Ok(())
 }
 
 /// Lets the clients, which alternate between the continents, work for a while. Returns what has
