@@ -8,7 +8,7 @@ import target
 from host import MACHINE, architecture, expect, run, sha256, write
 
 # The commit of the release before, from which the checks upgrade.
-PREVIOUS_COMMIT = "57941c61"
+PREVIOUS_COMMIT = "fb94c7a7"
 
 SUMMARY = "A strongly consistent, sharded key-value service"
 DESCRIPTION = "The server and the command line of Coracle, with a systemd unit."

@@ -182,7 +182,7 @@ pub enum Command {
     Feed(crate::feed::Test),
     /// Real processes: the previous release can come back until `upgrade finalize`, and not after
     #[command(after_help = "Examples:\n  \
-        git worktree add ../old 57941c61      # release 0.5.0\n  \
+        git worktree add ../old fb94c7a7      # release 0.6.0\n  \
         (cd ../old && cargo build --locked -p coracle-cli --target-dir target)\n  \
         coracle-jepsen upgrade --old ../old/target/debug/coracle")]
     Upgrade(upgrade::Options),

@@ -27,8 +27,10 @@ pub const RESTORE_IMPORTS: u32 = 6;
 pub const DELTA_PARTS: u32 = 6;
 /// Adds rings other than `default`, and the descriptor that names one.
 pub const RINGS: u32 = 6;
+/// Adds the nonce of a request id, and the increment that gives a TTL to any key without one.
+pub const SAFE_DEFAULTS: u32 = 7;
 /// The newest version that this program knows.
-pub const NEWEST: u32 = ROUNDS;
+pub const NEWEST: u32 = SAFE_DEFAULTS;
 
 /// Reads a version from a message. The first release sends none, which arrives as 0.
 pub fn from_wire(version: u32) -> u32 {

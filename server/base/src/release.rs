@@ -19,6 +19,7 @@ const KNOWN_VERSIONS: &[(Release, u32)] = &[
     (Release { major: 0, minor: 3, patch: 0 }, formats::FULLER_RECORDS),
     (Release { major: 0, minor: 4, patch: 0 }, formats::FULLER_RECORDS),
     (Release { major: 0, minor: 5, patch: 0 }, formats::SHARD_COMMITS),
+    (Release { major: 0, minor: 6, patch: 0 }, formats::ROUNDS),
 ];
 
 /// A software version. Not to be confused with the version of a value.
