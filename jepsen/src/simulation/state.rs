@@ -64,7 +64,7 @@ impl Run {
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
         if options.params.disaster == Some(Disaster::Backup) {
-            // A node that is short of space gives up its holds, so a gap would be no violation.
+            // A shard whose disks are mostly full gives up its holds, so a gap would be no violation.
             mix.0.remove(&Fault::FullDisks);
         }
         let retention_ms = draw::retention_ms(seed);

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use coracle_proto::formats;
 
 use super::hold::Holds;
 use super::import_state::{ImportState, Progress};
@@ -39,6 +40,8 @@ pub const RETENTION_MS: u64 = 60_000;
 pub const RETENTION_MS_MIN: u64 = 5_000;
 /// Keyspaces with settings per group; equals the cluster's keyspace limit.
 pub const KEYSPACES_MAX: usize = 1_000;
+/// Holds per group: one for each keyspace that a shard map can list. Further ones are ignored.
+const HOLDS_MAX: usize = KEYSPACES_MAX + 2;
 /// The final settings revision, which marks a deleted keyspace.
 pub const REVISION_DELETED: u64 = u64::MAX;
 /// Pins per group. Each may hold back garbage collection, and every apply processes all of them.
@@ -54,6 +57,11 @@ pub(crate) const COUNTER_BITS: u32 = 16;
 const FORMAT_VERSION: u8 = 1;
 /// The format of the settings once a keyspace's change log has been off or skipped.
 const FORMAT_VERSION_WITH_LOG: u8 = 2;
+
+/// Returns the number of holds that every replica takes from one entry.
+pub fn holds_max(active_version: u32) -> usize {
+    if active_version >= formats::SAFE_DEFAULTS { HOLDS_MAX } else { KEYSPACES_MAX }
+}
 
 /// The outcome of a pin request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -188,7 +196,7 @@ impl History {
         if self.holds.as_ref().is_some_and(|holds| holds.read_at() > read_at) {
             return;
         }
-        let holds = holds.iter().copied().take(KEYSPACES_MAX);
+        let holds = holds.iter().copied().take(HOLDS_MAX);
         let holds = Holds::new(read_at, holds, |keyspace| self.threshold(keyspace));
         (self.holds, self.holds_changed) = (Some(Arc::new(holds)), true);
     }
@@ -580,5 +588,15 @@ mod tests {
         merged.merge(&held(9, 100));
         merged.end_entry(at(600));
         assert_eq!(merged.threshold(1), at(440));
+    }
+
+    #[test]
+    fn every_keyspace_of_a_full_map_is_held() {
+        let count = holds_max(formats::SAFE_DEFAULTS);
+        assert_eq!((holds_max(formats::SAFE_DEFAULTS - 1), count), (1_000, 1_002));
+        let hold = |keyspace| Hold { keyspace, version: 1, keep_ms: 1 };
+        let (mut history, holds) = (History::default(), Vec::from_iter((0..1_002).map(hold)));
+        history.set_holds(1, &holds);
+        assert_eq!(history.holds(), holds);
     }
 }

@@ -161,6 +161,14 @@ impl Group {
         bytes.ok().and_then(Result::ok).unwrap_or(0)
     }
 
+    /// Like [`Group::keyspace_bytes`], but without what only reads below `horizon` need. It reads a
+    /// sample, and so takes milliseconds.
+    pub async fn recent_bytes(&self, keyspace: u32, horizon: u64) -> Option<u64> {
+        let state = self.state.clone();
+        let bytes = blocking(&*self.context.exec, move || state.recent_bytes(keyspace, horizon));
+        bytes.await.ok()?.ok()
+    }
+
     /// Estimates what this replica would free if a keyspace's GC threshold rose from one version to
     /// another. Finds nothing while the store is closed or being replaced.
     pub async fn old_versions(&self, keyspace: u32, between: (u64, u64)) -> OldVersions {

@@ -193,6 +193,12 @@ impl AppliedState {
         self.store()?.old_versions(keyspace, between).map_err(io::Error::other)
     }
 
+    /// See [`ReplicaState::recent_bytes`]. Counts only the arc.
+    pub(crate) fn recent_bytes(&self, keyspace: u32, horizon: u64) -> io::Result<u64> {
+        let bytes = self.store()?.recent_bytes(keyspace, horizon).map_err(io::Error::other)?;
+        Ok(self.without_out_of_range(bytes))
+    }
+
     /// Estimates a keyspace's bytes in the arc. May read files.
     pub(crate) fn keyspace_bytes(&self, keyspace: u32) -> io::Result<u64> {
         let range = key::data_range(keyspace, b"", None);

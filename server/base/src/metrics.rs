@@ -401,7 +401,10 @@ const LABELS: &[(&str, &str)] = &[
     ("peer", "another node: `n2`"),
     ("primary", "the id of the cluster that a standby follows"),
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
-    ("queue", "name of a queue"),
+    (
+        "queue",
+        "name of a queue, or `*` for the highest value of all if the scraper [may not see names](../deploy/monitoring/README.md#prometheus)",
+    ),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
     ("region", "a region; empty for nodes that name none"),
     ("rocksdb", "version of RocksDB"),
@@ -413,7 +416,7 @@ const LABELS: &[(&str, &str)] = &[
     ("shard", "a shard with a replica on this node: `s7`"),
     ("stage", "`admission`, `queue`, `propose`, `log_sync`, `replicate`, `apply`, `read`"),
     ("subject", "the node that has the problem: `n3`; empty for the cluster"),
-    ("subscription", "name of a subscription"),
+    ("subscription", "name of a subscription, or `*` as for a queue"),
     ("version", "version of the program"),
     ("zone", "this node's failure domain"),
 ];
@@ -456,6 +459,32 @@ impl Metrics {
         text::encode(&mut out, &registry).expect("writing to a String cannot fail");
         out
     }
+}
+
+/// The labels whose values are names that tenants choose.
+const PRIVATE_LABELS: [&str; 2] = ["queue", "subscription"];
+
+/// Replaces the series of each rendered metric of queues or subscriptions by the highest, named `*`.
+pub fn without_names(page: &str) -> String {
+    fn private(line: &str) -> Option<(&str, &str, f64)> {
+        let (metric, labels) = line.split_once('{')?;
+        let label = labels.split('=').next().filter(|label| PRIVATE_LABELS.contains(label))?;
+        Some((metric, label, labels.rsplit(' ').next()?.parse().unwrap_or(0.0)))
+    }
+    let (mut lines, mut out) = (page.lines().peekable(), String::with_capacity(page.len()));
+    while let Some(line) = lines.next() {
+        if let Some((metric, label, mut highest)) = private(line) {
+            // A comment precedes the next metric.
+            while let Some((.., value)) = lines.peek().and_then(|line| private(line)) {
+                highest = highest.max(value);
+                lines.next();
+            }
+            out.extend([metric, "{", label, "=\"*\"} ", &highest.to_string(), "\n"]);
+        } else {
+            out.extend([line, "\n"]);
+        }
+    }
+    out
 }
 
 impl std::fmt::Debug for Metrics {

@@ -141,8 +141,8 @@ fn feed_advice(problem: Problem) -> Option<&'static str> {
              they maintain; see coracle doctor --explain subscription_gap"
         }
         Problem::SubscriptionNotHeld => {
-            "make room if a disk or quota is short; if its keyspace is gone, remove it and create \
-             it again; see coracle doctor --explain subscription_not_held"
+            "if its keyspace is gone, remove it and create it again; see coracle doctor --explain \
+             subscription_not_held"
         }
         Problem::DeadLetters => {
             "mend what made its members fail, then run coracle subscription redeliver; coracle \

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, RingId};
-use coracle_raft::apply::history::RETENTION_MS;
 use coracle_raft::clock::HybridTime;
 use parking_lot::Mutex;
 
@@ -28,29 +27,23 @@ pub(crate) struct Holder {
 pub(crate) struct Holders(pub(crate) Mutex<BTreeMap<RingId, Vec<Holder>>>);
 
 impl Router {
-    /// Adds the readers that are behind a keyspace's history to an error about space or size.
-    pub(crate) fn name_holders(&self, mut fault: Fault, keyspace: KeyspaceId) -> Fault {
-        let keyspace = match fault.reason {
-            Reason::QuotaExceeded | Reason::TooLarge => Some(keyspace.0),
-            // All keyspaces share a disk.
-            Reason::DiskFull => None,
-            _ => return fault,
-        };
-        let (Some(map), now_ms) = (self.map().current(), self.now_ms()) else { return fault };
+    /// Adds the readers that are behind a keyspace's history to an error about space or size. It
+    /// names none of another keyspace, which may be another tenant's.
+    pub(crate) fn name_holders(&self, mut fault: Fault, id: KeyspaceId) -> Fault {
+        if !matches!(fault.reason, Reason::DiskFull | Reason::TooLarge) {
+            return fault;
+        }
+        let Some(map) = self.map().current() else { return fault };
+        let Some(keyspace) = map.keyspace_by_id(id) else { return fault };
+        let horizon_ms = self.now_ms().saturating_sub(keyspace.history_ms);
         let is_behind = |holder: &&Holder| {
-            let id = holder.keyspace.or(keyspace);
-            let found = id.and_then(|id| map.keyspace_by_id(KeyspaceId(id)));
-            let history_ms = found.map_or(RETENTION_MS, |it| it.history_ms);
-            (keyspace.is_none() || id == keyspace)
-                && HybridTime(holder.version).ms().saturating_add(history_ms) < now_ms
+            holder.keyspace.is_none_or(|held| held == id.0)
+                && HybridTime(holder.version).ms() < horizon_ms
         };
-        let (scans, by_ring) = (self.scans.holders(&map), self.holders.0.lock());
-        let own = keyspace.and_then(|id| map.keyspace_by_id(KeyspaceId(id))).map(|it| it.ring);
-        let rings = map.rings().filter(|ring| own.is_none_or(|own| own == ring.id()));
-        let others = rings.filter_map(|ring| by_ring.get(&ring.id())).flatten();
-        let mut behind: Vec<&Holder> = others.chain(&scans).filter(is_behind).collect();
+        let (scan, by_ring) = (self.scans.holder(id.0), self.holders.0.lock());
+        let others = by_ring.get(&keyspace.ring).into_iter().flatten();
+        let mut behind: Vec<&Holder> = others.chain(&scan).filter(is_behind).collect();
         behind.sort_by_key(|holder| holder.version);
-        behind.dedup_by(|one, other| one.name == other.name);
         let mut names: Vec<&str> = behind.iter().map(|holder| holder.name.as_str()).collect();
         let rest = format!("{} more", names.len().saturating_sub(NAMED_MAX));
         if names.len() > NAMED_MAX {

@@ -11,11 +11,11 @@
 //! A new leader, also that of a split's child, finds the hold in the replicated state, and keeps it
 //! until the minute that its [`Mark`] names.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_raft::command::Hold;
@@ -96,12 +96,7 @@ pub(crate) struct ScanHolds {
     named: Mutex<BTreeMap<ShardId, Named>>,
     /// Notified when a shard needs an older version than before.
     pub(crate) needs_older: Notify,
-    /// How each shard last raised a keyspace's hold to make room.
-    yielded: Mutex<BTreeMap<(ShardId, u32), Yielded>>,
 }
-
-/// The version to which a hold was raised, and why.
-type Yielded = (u64, &'static str);
 
 /// What the leader of a shard has been told.
 #[derive(Default)]
@@ -258,18 +253,11 @@ impl ScanHolds {
         });
     }
 
-    /// Lists the oldest scan of each keyspace. Every shard is told the same, so any one serves.
-    pub(crate) fn holders(&self, map: &ShardMap) -> Vec<Holder> {
-        // All shards of a ring are told the same.
-        let (named, mut rings) = (self.named.lock(), BTreeSet::new());
-        let firsts =
-            named.iter().filter(|(id, _)| map.shard(**id).is_some_and(|it| rings.insert(it.ring)));
-        let spans = firsts.take(map.rings().count()).flat_map(|(_, named)| named.spans());
-        let holder = |(keyspace, (version, _))| {
-            let name = "a scan or export".to_owned();
-            Holder { keyspace: Some(keyspace), version, name }
-        };
-        spans.map(holder).collect()
+    /// Returns the oldest scan of a keyspace. All shards of its ring are told the same.
+    pub(crate) fn holder(&self, keyspace: u32) -> Option<Holder> {
+        let named = self.named.lock();
+        let (version, _) = named.values().find_map(|named| named.spans().remove(&keyspace))?;
+        Some(Holder { keyspace: Some(keyspace), version, name: "a scan or export".to_owned() })
     }
 
     /// Adds what scans need to a shard's `holds`, and orders them by keyspace.
@@ -289,41 +277,24 @@ impl ScanHolds {
         }
         holds.into_values().collect()
     }
+}
 
-    /// Records that a shard has raised a keyspace's hold to `version`, and why.
-    pub(crate) fn record_yield(
-        &self,
-        shard: ShardId,
-        (keyspace, version): (u32, u64),
-        why: &'static str,
-    ) {
-        self.yielded.lock().insert((shard, keyspace), (version, why));
+impl ScanHolds {
+    /// SHIM
+    pub(crate) fn gone(&self, _: ShardId, _: (u32, u64), oldest: u64) -> Fault {
+        gone(oldest)
     }
+}
 
-    /// Builds the error for a scan in progress whose `version` lies below a shard's `oldest`.
-    pub(crate) fn gone(
-        &self,
-        shard: ShardId,
-        (keyspace, version): (u32, u64),
-        oldest: u64,
-    ) -> Fault {
-        let why = match self.yielded.lock().get(&(shard, keyspace)) {
-            Some((below, why)) if version < *below => format!(
-                "shard {shard} gave it up because {why}: make room as `coracle doctor` advises, \
-                 and start the scan again"
-            ),
-            _ => format!(
-                "shards keep it for {} s after each page, for up to a week, unless they need the \
-                 room: start the scan again",
-                KEEP.as_secs()
-            ),
-        };
-        let message = format!(
-            "the scan's version is older than the keyspace's history, and the oldest is {oldest}; \
-             {why}"
-        );
-        Fault::new(Reason::VersionGone, message).with(metadata::OLDEST_VERSION, oldest)
-    }
+/// Builds the error for a scan in progress whose version lies below a shard's `oldest`.
+pub(crate) fn gone(oldest: u64) -> Fault {
+    let message = format!(
+        "the scan's version is older than the keyspace's history, and the oldest is {oldest}; a \
+         shard keeps it for {} s after each page, for up to a week, unless most of its disks are \
+         full: start the scan again",
+        KEEP.as_secs()
+    );
+    Fault::new(Reason::VersionGone, message).with(metadata::OLDEST_VERSION, oldest)
 }
 
 /// Returns whether a scan needed the hold when it was set. Subscriptions may need it too.

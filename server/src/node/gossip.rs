@@ -62,9 +62,6 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
 const SHED_CONCURRENCY: usize = 32;
-/// Free share of the disk below which holds are limited, so that a stopped subscription does not
-/// stop writes.
-const HOLD_FREE_PERCENT: u64 = 15;
 /// Time after a pause in which the node may still read messages that waited it out.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
@@ -183,16 +180,16 @@ impl Gossip {
         })
     }
 
-    /// Returns a shard's share of the bytes above the reserve, if holds must leave room: this node's
-    /// disk is 85 % full, or a voter's is under its reserve. Peers report no disk size.
-    pub(crate) fn spare_bytes_if_short(&self, shard: ShardId) -> Option<u64> {
-        if self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full) {
-            return Some(0);
-        }
-        let is_low = |space: &Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
-        let spare_bytes =
-            self.space().filter(is_low)?.free_bytes.saturating_sub(self.reserve_bytes);
-        Some(spare_bytes / self.host.get()?.groups().len().max(1) as u64)
+    /// Names the voters of a shard whose disks are full, if the others are no majority.
+    pub(crate) fn full_majority(&self, shard: ShardId) -> Option<String> {
+        let voters = self.voter_disks(shard);
+        let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
+        disk_space::is_mostly_full(&disks).then(|| full_nodes(&voters).join(", "))
+    }
+
+    /// SHIM
+    pub(crate) fn spare_bytes_if_short(&self, shard: ShardId) -> Option<String> {
+        self.full_majority(shard)
     }
 
     /// Returns the peers whose shortest recent round trip took `least` or longer, with that time.
@@ -389,8 +386,7 @@ impl WriteGate for Gossip {
         if growth != Growth::Adds {
             return self.pace(growth, &voters);
         }
-        let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
-        let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
+        let full = full_nodes(&voters);
         let message = format!(
             "shard {shard} accepts no new data: no majority of its voters has free space, the \
              disks of {} are under their reserve. Delete keys, free space there, or add a node",
@@ -494,6 +490,12 @@ impl Gossip {
             }
         }
     }
+}
+
+/// Names the voters whose disks are full.
+fn full_nodes(voters: &[(NodeId, Disk)]) -> Vec<String> {
+    let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
+    full.map(|(node, _)| format!("n{node}")).collect()
 }
 
 /// Pairs the next groups to transfer with their successors. Groups without a successor do not count

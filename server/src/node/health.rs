@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::{NodeId, NodeState, Ring, Shard, ShardMap};
+use coracle_proto::v1::{AccessMode, Role};
 use coracle_server_diagnosis::{ClaimAdvice, stop_obstacle};
+use coracle_server_security::access::{Caller, Need};
+use coracle_server_security::tls::Channel;
 use futures_util::future::BoxFuture;
 
 use super::catch_up::CATCH_UP_MAX;
@@ -259,6 +262,17 @@ impl Probe for NodeHealth {
             memory::observe(&self.0.metrics, &member.log, &**engines, requests);
         }
         self.0.metrics.render()
+    }
+
+    fn shows_names(&self, channel: Channel, header: Option<&[u8]>) -> bool {
+        let access = &self.0.access;
+        if !access.protection().requires_tls() && access.mode() != AccessMode::Enforced {
+            return true;
+        }
+        // Without a header, each scrape would count as a refusal.
+        let rights = || Caller::new(access, "Metrics", channel, header)?.rights();
+        header.is_some()
+            && rights().is_ok_and(|rights| rights.passes(&Need::cluster(Role::Monitor)))
     }
 }
 

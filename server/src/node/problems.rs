@@ -199,7 +199,7 @@ fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
     };
     let [lag, keep] = [*lag, *keep].map(span_of);
     let cause = match *has_gap && subscription.lag <= subscription.keep {
-        true => " to a restore, a full disk or quota, or a change log that was off".to_owned(),
+        true => " to a restore, full disks, or a change log that was off".to_owned(),
         false if problem == Problem::SubscriptionStalled => {
             format!(": a change has waited for {}", span_of(*stalled_for))
         }

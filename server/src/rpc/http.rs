@@ -11,15 +11,16 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{RawQuery, State};
-use axum::http::StatusCode;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
+use coracle_server_base::metrics::without_names;
 use coracle_server_base::net::strangers::Strangers;
 use coracle_server_base::net::{Listener, Stream};
-use coracle_server_security::tls::Tls;
+use coracle_server_security::tls::{Channel, Tls};
 use coracle_storage_env::Exec;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -65,6 +66,10 @@ pub trait Probe: Send + Sync + 'static {
 
     /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
+
+    /// Returns whether a scraper with this `authorization` header may see the names of queues and
+    /// subscriptions.
+    fn shows_names(&self, channel: Channel, header: Option<&[u8]>) -> bool;
 }
 
 /// Result of one readiness check.
@@ -130,14 +135,15 @@ async fn connection(
     router: Router,
     stop: CancellationToken,
 ) {
+    let mut channel = Channel::plain();
     if let Some(tls) = tls {
         let opening = tokio::time::timeout(HEADERS_WAIT_MAX, tls.accept_http(stream));
         let Some(Ok(Ok(opened))) = stop.run_until_cancelled(opening).await else { return };
-        stream = opened;
+        (stream, channel) = opened;
     }
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_WAIT_MAX);
-    let service = TowerToHyperService::new(router);
+    let service = TowerToHyperService::new(router.layer(Extension(channel)));
     let serving = builder.serve_connection(TokioIo::new(stream), service);
     let mut serving = std::pin::pin!(serving);
     let end = stop.run_until_cancelled(tokio::time::sleep(CONNECTION_AGE_MAX));
@@ -166,9 +172,17 @@ fn router(probe: Arc<dyn Probe>) -> Router {
         .with_state(probe)
 }
 
-async fn metrics(State(probe): State<Arc<dyn Probe>>) -> Response {
+async fn metrics(
+    State(probe): State<Arc<dyn Probe>>,
+    Extension(channel): Extension<Channel>,
+    headers: HeaderMap,
+) -> Response {
+    let mut page = probe.metrics();
+    if !probe.shows_names(channel, headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)) {
+        page = without_names(&page);
+    }
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-store")], probe.metrics()).into_response()
+    ([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-store")], page).into_response()
 }
 
 async fn scale(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) -> Response {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_server::rpc::http::{Check, Probe, serve};
 use coracle_server_base::net::{Net, RealNet};
+use coracle_server_security::tls::Channel;
 use coracle_storage_env::RealExec;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -55,6 +56,10 @@ impl Probe for Node {
 
     fn metrics(&self) -> String {
         "# EOF\n".to_owned()
+    }
+
+    fn shows_names(&self, _: Channel, _: Option<&[u8]>) -> bool {
+        true
     }
 }
 

@@ -1,4 +1,5 @@
-//! Estimates the bytes of a keyspace that a higher GC threshold would free.
+//! Estimates the bytes of a keyspace that a higher GC threshold would free, and those that it would
+//! leave.
 //!
 //! A value *ends* at the version that replaces or deletes it, or at which it expires. A small
 //! keyspace is read whole, and a larger one at points that are spread evenly over its bytes.
@@ -35,10 +36,19 @@ pub struct OldVersions {
 #[derive(Default)]
 struct Point {
     bytes: usize,
-    /// The end and size of each value that has an end.
-    ended: Vec<(u64, usize)>,
+    entries: Vec<Sampled>,
+    /// The prefix and version of the last entry, if all have that prefix.
+    only_key: Option<(Vec<u8>, u64)>,
     /// Whether no entry follows them.
     is_last: bool,
+}
+
+/// One entry of a point.
+struct Sampled {
+    bytes: usize,
+    /// `u64::MAX` if the point shows none. A tombstone ends at its own version.
+    end: u64,
+    is_tombstone: bool,
 }
 
 /// Estimates what has ended above `after`, and at or below `upto`.
@@ -54,8 +64,10 @@ pub(crate) fn estimate(
     let mut found = OldVersions { keyspace_bytes, ..OldVersions::default() };
     for point in &points {
         let scale = keyspace_bytes as f64 / (points.len() * point.bytes) as f64;
-        let ended = point.ended.iter().filter(|(end, _)| after < *end && *end <= upto);
-        found.values.extend(ended.map(|(end, bytes)| (*end, (*bytes as f64 * scale) as u64)));
+        // A tombstone may have to outlast its value, so it promises no space.
+        let values = point.entries.iter().filter(|it| !it.is_tombstone);
+        let ended = values.filter(|it| after < it.end && it.end <= upto);
+        found.values.extend(ended.map(|it| (it.end, (it.bytes as f64 * scale) as u64)));
     }
     let bound = |span: u64| upto - (upto - after) / RECORD_SPANS * (RECORD_SPANS - span);
     for span in 0..RECORD_SPANS {
@@ -63,6 +75,22 @@ pub(crate) fn estimate(
         found.records.push((bound(span + 1), engine.approximate_bytes_in(records)?));
     }
     Ok(found)
+}
+
+/// Estimates the bytes that have not ended at `horizon`. A sample errs downwards by about one
+/// point's share of the others, so that those never seem to be recent, however many they are.
+pub(crate) fn recent_bytes(engine: &dyn Engine, keyspace: u32, horizon: u64) -> Result<u64, Error> {
+    let (bytes, points) = read_points(engine, key::data_range(keyspace, b"", None), horizon)?;
+    let is_sample = points.len() > 1;
+    let ended_share = |point: &Point| {
+        // What has replaced the first entry lies before the point.
+        let known = point.entries.iter().skip(usize::from(is_sample && point.entries.len() > 1));
+        let ended: usize = known.clone().filter(|it| it.end <= horizon).map(|it| it.bytes).sum();
+        ended as f64 / known.map(|it| it.bytes).sum::<usize>().max(1) as f64
+    };
+    let ended = points.iter().map(ended_share).sum::<f64>();
+    let ended = if is_sample { ended / (POINTS - 1) as f64 } else { ended };
+    Ok(bytes.saturating_sub((bytes as f64 * ended) as u64))
 }
 
 /// Returns the bytes of a range, and points that stand for equal parts of them.
@@ -86,14 +114,24 @@ fn read_points(
     for point in 0..POINTS as u64 {
         let place = (point * PHASES + seed % PHASES, POINTS as u64 * PHASES);
         cursor.seek_to(&garbage::key_at(&first, &last, bytes, place, size_between)?)?;
-        points.push(read_point(&mut *cursor, 1)?);
+        let mut found = read_point(&mut *cursor, 1)?;
+        // Points tend to begin at a key's newest versions, which do not stand for its older ones.
+        if let Some((prefix, version)) = found.only_key.take() {
+            let at = |version: u64| [&prefix[..], &(!version).to_be_bytes()].concat();
+            let oldest = view.seek(at(version)..at(0), true)?.next()?;
+            let oldest = oldest.and_then(|(it, _)| Some(key::split_data(&it)?.1));
+            let span = oldest.map_or(0, |oldest| version - oldest);
+            cursor.seek_to(&at(version - span / POINTS as u64 * point))?;
+            found = read_point(&mut *cursor, 1)?;
+        }
+        points.push(found);
     }
     Ok((bytes, points))
 }
 
 /// Reads as much as `count` points may.
 fn read_point(cursor: &mut dyn Cursor, count: usize) -> Result<Point, Error> {
-    let (mut point, mut prefix, mut newer) = (Point::default(), Vec::new(), 0);
+    let (mut point, mut prefix, mut newer, mut keys) = (Point::default(), Vec::new(), 0, 0);
     for read in 0.. {
         let Some((physical, stored)) = cursor.entry()? else {
             point.is_last = true;
@@ -104,18 +142,20 @@ fn read_point(cursor: &mut dyn Cursor, count: usize) -> Result<Point, Error> {
         }
         let bytes = physical.len() + stored.len();
         point.bytes += bytes;
-        if let (Some((key, version)), Ok((tombstone, expires_at))) =
+        if let (Some((key, version)), Ok((is_tombstone, expires_at))) =
             (key::split_data(physical), value::decode_header(stored))
         {
             let replaced_at = (key == prefix).then_some(newer);
             let end = replaced_at.into_iter().chain((expires_at != 0).then_some(expires_at)).min();
-            // A tombstone may have to outlast its value, so it promises no space.
-            point.ended.extend(end.filter(|_| !tombstone).map(|end| (end, bytes)));
+            let end = if is_tombstone { version } else { end.unwrap_or(u64::MAX) };
+            point.entries.push(Sampled { bytes, end, is_tombstone });
+            keys += usize::from(key != prefix);
             key.clone_into(&mut prefix);
             newer = version;
         }
         cursor.advance();
     }
+    point.only_key = (keys == 1).then_some((prefix, newer));
     Ok(point)
 }
 
@@ -152,6 +192,29 @@ mod tests {
                 let found = bytes * 100 / old.keyspace_bytes;
                 assert!(found.abs_diff(percent) <= percent / 4, "{keys}, {between:?}: {found} %");
             }
+        }
+    }
+
+    #[test]
+    fn versions_and_tombstones_before_the_horizon_are_not_recent() {
+        // The first keyspace is read whole, and in the last a key is longer than a point.
+        for (keys, versions) in [(10_u64, 10), (400, 10), (40, 100)] {
+            let engines = MapEngines::new(Arc::new(FaultyFs::new(1)));
+            let store = ReplicaState::open(&engines, Path::new("/s"), OpenState { create: true });
+            let store = store.expect("a healthy disk");
+            let mut batch = store.indexed_batch();
+            for number in 0..keys * versions {
+                let (key, version) = (format!("{:05}", number % keys), (number / keys + 1) * 100);
+                match version == versions * 100 {
+                    true => batch.delete(1, key.as_bytes(), version),
+                    false => batch.put(1, key.as_bytes(), version, b"1", 0),
+                }
+            }
+            store.write(batch.into_batch()).expect("a healthy disk");
+            let recent = |horizon| store.recent_bytes(1, horizon).expect("a healthy disk");
+            let percent = recent(versions * 50) * 100 / recent(0);
+            assert!((40..=65).contains(&percent), "{keys} keys: {percent} %");
+            assert_eq!(recent(versions * 100), 0, "{keys} keys");
         }
     }
 }

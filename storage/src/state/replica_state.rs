@@ -215,6 +215,11 @@ impl ReplicaState {
         old_versions::estimate(&*self.engine, keyspace, between)
     }
 
+    /// Estimates the bytes of a keyspace that reads at `horizon` or later can need, at the same cost.
+    pub fn recent_bytes(&self, keyspace: u32, horizon: u64) -> Result<u64, Error> {
+        old_versions::recent_bytes(&*self.engine, keyspace, horizon)
+    }
+
     /// See [`Engine::garbage`].
     pub fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
         self.engine.garbage()

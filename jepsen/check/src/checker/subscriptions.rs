@@ -4,7 +4,7 @@
 //! A member that cannot write its cursors has its changes delivered again, so a repeat after an
 //! acknowledgement is a violation only once all faults have ended.
 //!
-//! A shard that is short of space holds no changes for subscriptions, and the history does not show
+//! A shard whose disks are mostly full gives up held changes, and the history does not show
 //! the disks. So a gap is allowed once the keyspace's own history has passed the cursor.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
-use coracle_server_base::metrics::{Build, Consistency, Kind, Metrics, Stage, TABLE, page};
+use coracle_server_base::metrics::{
+    Build, Consistency, Kind, Metrics, Stage, TABLE, page, without_names,
+};
 
 use crate::generated::expect_generated;
 
@@ -67,6 +69,21 @@ fn touch(metrics: &Metrics) {
     ] {
         family.with(["7"]).set(1);
     }
+}
+
+#[test]
+fn without_names_only_the_highest_series_of_queues_and_subscriptions_remain() {
+    let metrics = Metrics::new(&build());
+    touch(&metrics);
+    for (name, lag) in [("acme-billing", 7.5), ("acme-index", 1.0)] {
+        metrics.subscription_lag_seconds.with([name]).set(lag);
+    }
+    let named = metrics.render();
+    let text = without_names(&named);
+    assert!(["acme", "mailer", "thumbnails"].iter().all(|name| !text.contains(name)), "{text}");
+    assert!(text.contains("\ncoracle_subscription_lag_seconds{subscription=\"*\"} 7.5\n#"));
+    assert!(text.contains("\ncoracle_queue_oldest_age_seconds{queue=\"*\"} 1.5\n#"));
+    assert_eq!(text.lines().count() + 2, named.lines().count());
 }
 
 #[test]

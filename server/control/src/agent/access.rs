@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::{KeyspaceId, META_SHARD};
 use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
 use prost::Message;
 
 use crate::agent::Agent;
 use crate::members::members;
 
 /// How long a report waits for the policy to be stored, and again for size estimates. After it, the
-/// report shows the previous revision, or lacks the sizes.
+/// report shows the previous revision, or lacks some sizes.
 const DISK_WAIT: Duration = Duration::from_millis(700);
 /// Interval between counts of the nodes that share the limits.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,36 +53,49 @@ impl Agent {
         if !update.measure.is_empty() {
             update.over_quota.iter().for_each(|keyspace| self.host.reclaim_keyspace(*keyspace));
         }
-        let stored = tokio::time::timeout(DISK_WAIT, self.estimate_sizes(&update.measure)).await;
+        let mut stored = Vec::new();
+        let estimates = self.estimate_sizes(&update.measure, &mut stored);
+        let _ = tokio::time::timeout(DISK_WAIT, estimates).await;
         Ok(peer::AccessReport {
             usage,
             demands: access.limits().take_demands(),
-            stored: stored.unwrap_or_default(),
+            stored,
             unknown_keys: access.take_unknown_keys(),
         })
     }
 
-    /// Estimates the sizes of keyspaces in the shards that this node leads.
-    async fn estimate_sizes(&self, keyspaces: &[u32]) -> Vec<peer::ShardBytes> {
-        let mut sizes = Vec::new();
-        if keyspaces.is_empty() {
-            return sizes;
-        }
-        let map = self.map.current();
-        let ring_of = |id: u32| Some(map.as_ref()?.keyspace_by_id(KeyspaceId(id))?.ring.0);
-        for group in self.host.groups() {
-            if group.leads() && group.shard() != META_SHARD {
-                let ring = group.descriptor().map_or(0, |descriptor| descriptor.ring);
-                for &keyspace in keyspaces {
-                    if ring_of(keyspace).is_some_and(|it| it != ring) {
-                        continue;
-                    }
+    /// Estimates what counts against the quotas of keyspaces in the shards that this node leads: the
+    /// versions within their histories. A later entry of `sizes` replaces an earlier one.
+    ///
+    /// Only a sample shows how much is older, and the time may not suffice for all. So the whole size
+    /// comes first, unless a hold adds to it, and the samples begin at another place each time.
+    async fn estimate_sizes(&self, keyspaces: &[u32], sizes: &mut Vec<peer::ShardBytes>) {
+        let Some(map) = self.map.current().filter(|_| !keyspaces.is_empty()) else { return };
+        let (now_ms, mut groups, mut due) = (self.records.now_ms(), self.host.groups(), Vec::new());
+        groups.retain(|group| group.leads() && group.shard() != META_SHARD);
+        for group in &groups {
+            let (ring, holds) = (group.descriptor().map_or(0, |it| it.ring), group.holds());
+            let known = keyspaces.iter().filter_map(|id| map.keyspace_by_id(KeyspaceId(*id)));
+            for found in known.filter(|it| it.ring.0 == ring) {
+                let horizon = HybridTime::at_ms(now_ms.saturating_sub(found.history_ms)).0;
+                let (shard, keyspace) = (group.shard().0, found.id.0);
+                let is_held =
+                    holds.iter().any(|it| it.keyspace == keyspace && it.version < horizon);
+                if !is_held {
                     let bytes = group.keyspace_bytes(keyspace).await;
-                    sizes.push(peer::ShardBytes { shard: group.shard().0, keyspace, bytes });
+                    sizes.push(peer::ShardBytes { shard, keyspace, bytes });
                 }
+                due.push((is_held, group, keyspace, horizon));
             }
         }
-        sizes
+        let first = now_ms.checked_rem(due.len() as u64).unwrap_or(0);
+        due.rotate_left(first as usize);
+        due.sort_by_key(|(is_held, ..)| !is_held);
+        for (_, group, keyspace, horizon) in due {
+            if let Some(bytes) = group.recent_bytes(keyspace, horizon).await {
+                sizes.push(peer::ShardBytes { shard: group.shard().0, keyspace, bytes });
+            }
+        }
     }
 
     /// Returns the policy of a new cluster. One that is secured from its start never serves a

@@ -101,6 +101,9 @@ impl Api<'_> {
 
     pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::UpdateKeyspaceRequest = decode(body)?;
+        if request.change_log_off == Some(true) {
+            self.controller.backup.check_log_off(&request.name).await?;
+        }
         let mut updated = v1::Keyspace::default();
         let changed = self.records.change_or_refuse(|RecordSet { map, .. }| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;

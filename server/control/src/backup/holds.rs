@@ -35,6 +35,23 @@ impl BackupControl {
         Ok(peer::BackupCursor { version })
     }
 
+    /// Refuses to switch off a change log that a continuous backup reads.
+    pub(crate) async fn check_log_off(&self, name: &str) -> Result<(), Fault> {
+        let (map, backups) = (self.records.load().await?.map, self.load_backups().await?);
+        let logged = map.keyspaces.iter().find(|it| it.name == name && !it.change_log_off);
+        let Some(keyspace) = logged else { return Ok(()) };
+        let reads_it = |entry: &&Entry| {
+            entry.settings.continuous && self.ring_id(entry).is_ok_and(|id| id.0 == keyspace.ring)
+        };
+        let Some(entry) = backups.entries.values().find(reads_it) else { return Ok(()) };
+        let message = format!(
+            "keyspace {name} has a continuous backup, which needs its change log: first run \
+             `coracle backup create {} --no-continuous`",
+            entry.settings.name
+        );
+        Err(Fault::invalid("change_log_off", message))
+    }
+
     /// Waits until the ring's reachable nodes have updated their holds. One that fails does so when
     /// it next asks, and a change that is dropped before then shows as a gap.
     pub(super) async fn renew_holds_on_nodes(&self, entry: &Entry) -> Result<(), Fault> {

@@ -35,7 +35,7 @@ use coracle_proto::formats;
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, Shard, ShardId, ShardMap};
-use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_raft::apply::history::{REVISION_DELETED, holds_max};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
@@ -56,8 +56,7 @@ use crate::scan::renewal;
 use crate::scan_holds::{is_for_scans, is_only_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
-use room::Shortage;
-pub use room::{IsOverQuota, SpareBytes};
+pub use room::FullDisks;
 pub use rounds::SubscriptionLag;
 use rounds::{Report, Rounds};
 use stalls::OBSERVED_LAG;
@@ -87,8 +86,7 @@ enum Occasion {
 /// A node's part in holding history for subscriptions, watches, backups and scans.
 pub struct Retention {
     peers: Arc<FeedPeers>,
-    spare_bytes: SpareBytes,
-    is_over_quota: OnceLock<IsOverQuota>,
+    full_disks: FullDisks,
     ask_backup_cursor: OnceLock<AskBackupCursor>,
     rounds: Mutex<BTreeMap<RingId, Arc<Rounds>>>,
 }
@@ -96,9 +94,9 @@ pub struct Retention {
 impl Retention {
     /// Creates it. Holds change only in [`Retention::round`], [`Retention::hold_for_watches`] and
     /// [`Retention::make_room`].
-    pub fn new(peers: Arc<FeedPeers>, spare_bytes: SpareBytes) -> Arc<Retention> {
-        let (is_over_quota, ask_backup_cursor, rounds) = Default::default();
-        Arc::new(Retention { peers, spare_bytes, is_over_quota, ask_backup_cursor, rounds })
+    pub fn new(peers: Arc<FeedPeers>, full_disks: FullDisks) -> Arc<Retention> {
+        let (ask_backup_cursor, rounds) = Default::default();
+        Arc::new(Retention { peers, full_disks, ask_backup_cursor, rounds })
     }
 
     /// Makes later rounds hold changes for continuous backups. Later calls have no effect.
@@ -106,10 +104,8 @@ impl Retention {
         self.ask_backup_cursor.get_or_init(|| ask);
     }
 
-    /// Makes holds yield to quotas too. Later calls have no effect.
-    pub fn set_quota_check(&self, is_over: IsOverQuota) {
-        self.is_over_quota.get_or_init(|| is_over);
-    }
+    /// SHIM
+    pub fn set_quota_check(&self, _: Arc<dyn Fn(u32) -> bool + Send + Sync>) {}
 
     fn rounds_of(&self, ring: RingId) -> Arc<Rounds> {
         self.rounds.lock().entry(ring).or_insert_with(|| Arc::new(Rounds::new(ring))).clone()
@@ -280,36 +276,27 @@ impl Retention {
         join_all(updates).await;
     }
 
-    /// Raises the holds whose room is needed, on the shards that this node serves. It reads no
-    /// cursors either.
+    /// Raises the holds of the shards that this node leads, if most of their disks are full. It
+    /// reads no cursors either.
     pub async fn make_room(&self) {
         let router = self.peers.router();
         let Ok(map) = router.current_map() else { return };
         for group in self.peers.leader.led_groups() {
+            let shard = group.shard();
             for Hold { keyspace: id, version, .. } in group.holds() {
-                let shortages = self.shortages(group.shard(), id);
-                let keyspace = map.keyspace_by_id(KeyspaceId(id));
-                let Some(keyspace) = keyspace.filter(|_| !shortages.is_empty()) else { continue };
+                let Some(full) = (self.full_disks)(shard) else { break };
+                let Some(keyspace) = map.keyspace_by_id(KeyspaceId(id)) else { continue };
                 let history_ms = keyspace.history_ms.max(room::KEPT_MS);
                 let unheld = HybridTime::at_ms(router.now_ms().saturating_sub(history_ms)).0;
                 let old = group.old_versions(id, (version.max(group.threshold(id)), unheld)).await;
-                let yields =
-                    shortages.iter().filter_map(|it| Some((it.yields_to(&old)?, it.cause())));
-                let Some((version, why)) = yields.max() else { continue };
-                router.scans.record_yield(group.shard(), (id, version), why);
+                let Some(version) = room::yields_to(old) else { continue };
                 // The next call measures again, whatever the outcome.
                 if timeout(STEP_TIMEOUT, self.raise(&group, id, version)).await == Ok(true) {
-                    let (shard, keyspace) = (group.shard(), &keyspace.name);
-                    tracing::warn!(%shard, %keyspace, why, "gave up old versions that readers hold");
+                    let keyspace = &keyspace.name;
+                    tracing::warn!(%shard, %keyspace, full, "gave up old versions that readers hold");
                 }
             }
         }
-    }
-
-    fn shortages(&self, shard: ShardId, keyspace: u32) -> Vec<Shortage> {
-        let is_over = self.is_over_quota.get().is_some_and(|is_over| is_over(keyspace));
-        let disk = (self.spare_bytes)(shard).map(|spare_bytes| Shortage::Disk { spare_bytes });
-        disk.into_iter().chain(is_over.then_some(Shortage::Quota)).collect()
     }
 
     /// Raises one hold, and returns whether the shard has applied that.
@@ -591,8 +578,8 @@ impl Retention {
             !is_for_scans(hold) || group.settings_revision(hold.keyspace) != REVISION_DELETED
         });
         let mut holds = watches.add_to(holds, (shard, &held), history_ms, router.now_ms());
-        // A shard takes no more, so further ones would always seem to be missing.
-        backups::truncate(&mut holds);
+        // Further ones would always seem to be missing. The first is a marker, which keeps no data.
+        holds.drain(..holds.len().saturating_sub(holds_max(map.active_version())));
         if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
             return;
         }
@@ -636,14 +623,6 @@ impl Retention {
             };
             let lag_ms = HybridTime(found.version).ms().saturating_sub(HybridTime(*lowest).ms());
             let keep_ms = settings.keep_ms.min(KEEP_MS_MAX);
-            // Its hold may have to yield once the history has ended, so say it before.
-            if lag_ms > keyspace.history_ms / 2
-                && let Some(shortage) = self.shortages(shard.id, keyspace.id.0).first()
-            {
-                let cause = shortage.cause();
-                let why = format!("subscription {name}{of_ring} may lose changes: {cause}");
-                report.unheld.push((shard.id, why));
-            }
             let has_gap = lag_ms > keep_ms.max(keyspace.history_ms)
                 || self.is_gone(keyspace, *lowest)
                 || self.was_unlogged(shard, keyspace, *lowest, deadline).await;

@@ -14,17 +14,12 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{DEFAULT_RING_ID, ShardId};
 use coracle_proto::v1;
-use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::command::Settings;
 use coracle_server_request::context::{Origin, RequestContext};
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::import::import;
-use coracle_server_security::access::{Access, AccessParts, Caller};
-use coracle_server_security::tls::Channel;
-use coracle_storage_env::fs::faulty::FaultyFs;
-use coracle_storage_env::testing::VirtualExec;
 use futures_util::FutureExt;
 use futures_util::future::ready;
 use prost::Message;
@@ -93,25 +88,8 @@ async fn seek(node: &Node, version: u64) {
     }
 }
 
-fn retention(node: &Node, is_short_of_space: bool) -> Arc<Retention> {
-    Retention::new(node.feed.peers.clone(), Arc::new(move |_| is_short_of_space.then_some(0)))
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lack_of_space_is_reported_before_it_costs_changes() {
-    let (nodes, _) = subscribed().await;
-    let both = [retention(&nodes.one, true), retention(&nodes.two, true)];
-    let unheld = async || {
-        for retention in &both {
-            retention.round().await.unwrap();
-        }
-        both.iter().flat_map(|retention| retention.unheld()).collect::<Vec<_>>()
-    };
-    assert_eq!(unheld().await, [""; 0]);
-    nodes.clock.advance(MINUTE * 3 / 4);
-    write(&nodes.one, 1, "a").await;
-    assert_eq!(unheld().await, ["subscription mailer may lose changes: a disk is short of space"]);
-    nodes.stop().await;
+fn retention(node: &Node, is_full: bool) -> Arc<Retention> {
+    Retention::new(node.feed.peers.clone(), Arc::new(move |_| is_full.then(String::new)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,32 +197,23 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_names_itself_in_a_refusal_and_yields_to_a_quota() {
-    let (nodes, cursor) = subscribed().await;
-    let retention = retention(&nodes.one, false);
-    retention.round().await.unwrap();
-    let (fs, exec) = (Arc::new(FaultyFs::new(1)), Arc::new(VirtualExec::with_fast_disk()));
-    let access = Access::open(AccessParts::plain(fs, exec, "/".into()));
-    let keyspace = Some(v1::KeyspaceRef { id: 1, name: "default".to_owned() });
-    let limits = vec![v1::Limit { keyspace, stored_bytes: 1, ..Default::default() }];
-    let mode = v1::AccessMode::Open.into();
-    access.install(Some(v1::Policy { mode, limits, ..Default::default() }), 1);
-    access.limits().set_over_quota(&[1]);
-    let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
-    let refusal = async || {
-        let put = Operation::Put(v1::PutRequest { key: "k".into(), ..Default::default() });
-        let ctx = RequestContext::client(None);
-        let served = nodes.one.router.serve_client(&rights, 0, Some(put), &ctx).await;
-        served.map(|(answer, _)| answer).unwrap_err().message
+async fn a_refusal_names_only_the_holders_of_its_keyspace() {
+    let (nodes, _) = subscribed().await;
+    for node in [&nodes.one, &nodes.two] {
+        retention(node, false).round().await.unwrap();
+        node.gate.0.store(true, Ordering::SeqCst);
+    }
+    let refusal = async |keyspace: &str| {
+        let (keyspace, key) = (keyspace.to_owned(), key_on(1).into());
+        let put = v1::PutRequest { keyspace, key, ..Default::default() };
+        let fault = nodes.one.put(put).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::DiskFull);
+        fault.message
     };
-    assert!(!refusal().await.contains("mailer"), "it is within the history");
-    write(&nodes.one, 1, "a").await;
+    assert!(!refusal("default").await.contains("mailer"), "it is within the history");
     nodes.clock.advance(MINUTE * 2);
-    write(&nodes.one, 1, "b").await;
-    assert!(refusal().await.ends_with("subscription mailer"));
-    retention.set_quota_check(Arc::new(|keyspace| keyspace == 1));
-    retention.make_room().await;
-    assert_eq!(read(&nodes.one, request(1, cursor)).await.unwrap_err().reason, Reason::VersionGone);
+    assert!(refusal("default").await.ends_with("subscription mailer"));
+    assert!(!refusal("rows").await.contains("mailer"));
     nodes.stop().await;
 }
 

@@ -39,7 +39,7 @@ impl Fixture {
         let is_short_of_space = Arc::new(AtomicBool::new(false));
         for node in [&nodes.one, &nodes.two] {
             let is_short = is_short_of_space.clone();
-            let is_short = Arc::new(move |_| is_short.load(Ordering::SeqCst).then_some(0));
+            let is_short = Arc::new(move |_| is_short.load(Ordering::SeqCst).then(String::new));
             tokio::spawn(Retention::new(node.feed.peers.clone(), is_short).run(stop.clone()));
         }
         let all = fill(&nodes.one, 400).await.into_keys().collect();
@@ -286,7 +286,7 @@ async fn lack_of_space_ends_a_scan_only_if_that_frees_some_and_says_so() {
     it.pass(80).await;
     let gone = page(one, &scan(), Some(&first)).await.unwrap_err();
     assert_eq!(gone.reason, Reason::VersionGone);
-    assert!(gone.message.contains("a disk is short of space"), "{gone}");
+    assert!(gone.message.contains("most of its disks are full"), "{gone}");
     assert!(gone.number(metadata::OLDEST_VERSION) > Some(first.version));
     it.nodes.stop().await;
 }

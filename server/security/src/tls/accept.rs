@@ -75,12 +75,16 @@ impl Tls {
 
     /// Opens a connection of the HTTP port, in TLS or plain text. The caller must limit the wait
     /// for the first byte.
-    pub async fn accept_http(&self, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
+    pub async fn accept_http(
+        &self,
+        stream: Box<dyn Stream>,
+    ) -> io::Result<(Box<dyn Stream>, Channel)> {
         match sniff(stream).await? {
-            Opening::Plain(stream) => Ok(stream),
+            Opening::Plain(stream) => Ok((stream, Channel::plain())),
             Opening::Tls(stream) => {
                 let acceptor = TlsAcceptor::from(self.credentials.load().http_port.clone());
-                Ok(Box::new(timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??))
+                let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+                Ok((Box::new(stream), Channel::encrypted(None)))
             }
         }
     }

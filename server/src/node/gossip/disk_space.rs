@@ -88,6 +88,13 @@ pub(super) fn accepts_writes(voters: &[Disk]) -> bool {
     count(Disk::Full) == 0 || 2 * count(Disk::HasSpace) > voters.len()
 }
 
+/// Returns whether full disks alone stop a shard's writes. Only then do its holds yield: a voter
+/// that is unreachable may only be restarting, and a gap is for good.
+pub(super) fn is_mostly_full(voters: &[Disk]) -> bool {
+    let full = voters.iter().filter(|disk| **disk == Disk::Full).count();
+    full > 0 && 2 * full >= voters.len()
+}
+
 /// Picks a successor for a leader with a critically full disk, rotating through the voters with
 /// free space. Returns `None` if they are not a majority, since no leader could then write.
 pub(super) fn successor(voters: &[(NodeId, Disk)], attempt: usize) -> Option<NodeId> {
@@ -157,6 +164,16 @@ mod tests {
         assert!(!accepts_writes(&[HasSpace, Full, Unknown]), "the quorum needs the full disk");
         assert!(!accepts_writes(&[HasSpace, HasSpace, Full, Full]));
         assert!(!accepts_writes(&[Full]));
+    }
+
+    #[test]
+    fn holds_give_wayonly_if_no_majority_could_have_space() {
+        let stay: [&[Disk]; 4] =
+            [&[], &[HasSpace, HasSpace, Full], &[HasSpace, Unknown, Full], &[Unknown; 3]];
+        assert_eq!(stay.map(is_mostly_full), [false; 4]);
+        let give_way: [&[Disk]; 3] =
+            [&[Full], &[HasSpace, Full, Full], &[HasSpace, HasSpace, Full, Full]];
+        assert_eq!(give_way.map(is_mostly_full), [true; 3]);
     }
 
     #[test]

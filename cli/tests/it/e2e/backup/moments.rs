@@ -23,15 +23,17 @@ async fn a_gap_that_begins_and_ends_while_the_deltas_are_stalled_is_named() {
     site.expect("put order/18 open -k users", 0).await;
     until(&site, "backup status", "cannot write deltas").await;
 
-    site.expect("keyspace set users --change-log off", 0).await;
+    site.expect("keyspace set users --change-log off", 2).await;
+    site.expect("keyspace create cache --change-log off", 0).await;
+    site.expect("keyspace set cache --change-log off", 0).await;
     tokio::time::sleep(ADOPTION).await;
-    site.expect("put order/19 unlogged -k users", 0).await;
-    site.expect("keyspace set users --change-log on", 0).await;
+    site.expect("put order/19 unlogged -k cache", 0).await;
+    site.expect("keyspace set cache --change-log on", 0).await;
     tokio::time::sleep(ADOPTION).await;
     fs::remove_file(&site.url).and_then(|()| fs::rename(&aside, &site.url)).unwrap();
 
-    until(&site, &format!("backup ls {}", site.url), "in keyspace users").await;
-    until(&site, &format!("backup export {} -k users", site.url), "order/19").await;
+    until(&site, &format!("backup ls {}", site.url), "in keyspace cache").await;
+    until(&site, &format!("backup export {} -k cache", site.url), "order/19").await;
     site.backed_up("-k users").await.assert_equals(&site.live("users").await);
     site.bench.stop().await;
 }

@@ -35,6 +35,7 @@ async fn bad_certificates_get_nothing_at_any_port() {
     create_certificates(&cluster).await;
     cluster.admin("access grant read,write shop --to cert:checkout").await;
     cluster.admin("limit set batch --to cert:checkout --ops 1000").await;
+    cluster.admin("queue create payroll").await;
     client_port(&cluster).await;
     peer_port(&cluster).await;
     http_port(&cluster).await;
@@ -134,6 +135,22 @@ async fn http_port(cluster: &Cluster) {
     let token = cluster.new_token("grafana").await;
     let result = cluster.wire(0, Login::Token(&token)).get("order/1").await;
     refused(result, Reason::NotAllowed, "token:grafana may not");
+    let monitor = cluster.new_token("prometheus").await;
+    cluster.admin("access grant monitor --to token:prometheus").await;
+    let scrape = async |login, token: &str| {
+        let mut socket = cluster.dialer(cluster.ports[0].http, login).connect().await.unwrap();
+        let request = format!("GET /metrics HTTP/1.0\r\nauthorization: Bearer {token}\r\n\r\n");
+        socket.write_all(request.as_bytes()).await.unwrap();
+        socket.flush().await.unwrap();
+        let mut page = String::new();
+        socket.read_to_string(&mut page).await.unwrap();
+        page
+    };
+    let is_named = async || scrape(Login::Anonymous, &monitor).await.contains("\"payroll\"");
+    until("a monitor sees the queue", DEADLINE, is_named).await;
+    for (login, token) in [(Login::Anonymous, &token), (Login::PlainText, &monitor)] {
+        assert!(scrape(login, token).await.contains("coracle_queue_tasks{queue=\"*\"} 0"));
+    }
     let others = [Login::PlainText, Login::Anonymous];
     for login in CERTIFICATES.map(|(name, ..)| Login::Certificate(name)).into_iter().chain(others) {
         let dialer = cluster.dialer(cluster.ports[0].http, login);
@@ -142,7 +159,7 @@ async fn http_port(cluster: &Cluster) {
             let series = format!("coracle_refused_total{{reason=\"{reason}\"}}");
             assert!(page.contains(&series), "{login:?}: {page}");
         }
-        for private in ["checkout", "grafana", ".coracle.internal", "order/1"] {
+        for private in ["checkout", "grafana", ".coracle.internal", "order/1", "payroll"] {
             assert!(!page.contains(private), "{private}: {page}");
         }
         assert!(fetch(dialer, "/livez").await.ends_with("\r\n\r\nlive\n"));

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{RingId, SYSTEM_KEYSPACE};
-use coracle_raft::apply::history::KEYSPACES_MAX;
 use coracle_raft::command::Hold;
 use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
@@ -72,14 +71,6 @@ pub(super) fn add_missing(holds: &mut Vec<Hold>, logged: impl Iterator<Item = u3
     holds.sort_by_key(|hold| hold.keyspace);
 }
 
-/// Shortens `holds` to as many as a shard takes. The marker goes first, because it keeps no data.
-pub(super) fn truncate(holds: &mut Vec<Hold>) {
-    if holds.len() > KEYSPACES_MAX {
-        holds.retain(|hold| hold.keyspace != MARKER);
-        holds.truncate(KEYSPACES_MAX);
-    }
-}
-
 fn marked_cursor(holds: &[Hold]) -> Option<u64> {
     holds.iter().find(|hold| hold.keyspace == MARKER).map(|hold| hold.version)
 }
@@ -102,14 +93,6 @@ mod tests {
         let holds = Need::Changes { cursor: 50 }.add_to(subscribed, &[], &[1, 2, 3]);
         let all = [hold_at(MARKER, 50), hold_at(1, 40), hold(2, 50, 2 * KEEP_MS), hold_at(3, 50)];
         assert_eq!(holds, all);
-    }
-
-    #[test]
-    fn the_marker_displaces_no_keyspace() {
-        let logged: Vec<u32> = (1..=1_000).collect();
-        let mut holds = Need::Changes { cursor: 50 }.add_to(Vec::new(), &[], &logged);
-        truncate(&mut holds);
-        assert!(holds.iter().map(|hold| hold.keyspace).eq(logged));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::chaos::doctor::testbed::{Equipment, Layout};
 const HOUR_S: i64 = 3_600;
 const DAY_S: i64 = 24 * HOUR_S;
 
-/// Time without a change log: a few deltas, and many writes of the load.
+/// Time without a change log: a few deltas.
 const LOG_OFF: Duration = Duration::from_secs(5);
 
 const LAYOUT: Layout = Layout::of(3, Equipment::Clocks);
@@ -129,10 +129,10 @@ async fn gap(drill: &mut Drill) -> Result<(), String> {
     schedule(drill, "1d --continuous").await?;
     drill.begin().await?;
     cancel_base(drill).await?;
-    drill.run_confirmed("coracle keyspace set default --change-log off").await?;
+    drill.run_confirmed("coracle keyspace create cache --change-log off").await?;
     tokio::time::sleep(LOG_OFF).await;
     drill.restart_clock();
-    drill.run_confirmed("coracle keyspace set default --change-log on").await?;
+    drill.run_confirmed("coracle keyspace set cache --change-log on").await?;
     drill.observe().await?;
     drill.follow_advice("wait for the next base");
     // Skip the pause before that base.
