@@ -1,15 +1,17 @@
-//! Tests that apply stores the records and gives the replies of release 0.3.0, whose replicas run
+//! Tests that apply stores the records and gives the replies of earlier releases, whose replicas run
 //! beside ours. Catches a change that is consistent in itself, and so passes the model test.
 //!
-//! The histories have their own generator, because the digests hold only while it stays the same.
-//! A new rule of apply needs a new active version, and leaves both as they are.
+//! The histories of 0.3.0 have their own generator, because the digests hold only while it stays the
+//! same. The entries of 0.6.0 are a file. A new rule of apply needs a new active version, and leaves
+//! all of these as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::dedup::Bounds;
+use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{Membership, OperationResult, Outcome, Reply, apply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
@@ -24,6 +26,7 @@ use crc32fast::Hasher;
 
 use crate::apply_harness::{KEYSPACE, START_MS, operation, request, when};
 use crate::apply_store::{Entry, Payload, Store};
+use crate::transaction_world::Shard;
 
 /// Limits that the histories reach.
 const SMALL: Bounds = Bounds { results: 600, result_bytes: 1 << 20, watermarks: 3 };
@@ -35,6 +38,10 @@ const HISTORIES: [(u64, Bounds, [u32; 2]); 4] = [
     (3, SMALL, [3_041_359_612, 1_464_414_387]),
     (4, SMALL, [608_416_761, 2_519_727_810]),
 ];
+
+/// Entries of every kind, with every step, change and condition, as release 0.6.0 encodes them. Each
+/// follows its cluster (1 byte), shard (8), index (8) and length (4).
+const ENTRIES: &[u8] = include_bytes!("apply_golden_0_6_0.bin");
 
 /// A round writes more than a memtable of the tests holds.
 const ROUND_ENTRIES: usize = 24;
@@ -59,6 +66,36 @@ fn rocksdb_stores_and_replies_like_0_3_0() {
     assert_eq!(found, HISTORIES.map(|(.., digests)| digests));
 }
 
+#[test]
+fn every_kind_of_entry_stores_and_replies_like_0_6_0() {
+    let (mut records, mut replies) = (Hasher::new(), Hasher::new());
+    let (mut rest, mut shards, mut kinds) =
+        (Bytes::from(ENTRIES), BTreeMap::new(), BTreeSet::new());
+    while rest.has_remaining() {
+        let (cluster, id, index, len) =
+            (rest.get_u8(), rest.get_u64(), rest.get_u64(), rest.get_u32());
+        let entry = rest.split_to(len as usize);
+        kinds.insert(entry[1]);
+        let mut shard = shards.remove(&(cluster, id)).unwrap_or_else(Shard::new);
+        let checkpoint = shard.store.raw();
+        let mut applied = shard.apply(index, &entry, None);
+        if let Some(absorb) = applied.needs_neighbour.take() {
+            let other = shards.remove(&(cluster, absorb.other.shard)).expect("a neighbour");
+            shard.ingest(&other);
+            applied = shard.apply(index, &entry, Some(&other));
+        }
+        if let Some(child) = applied.child {
+            let id = child.state.descriptor.as_ref().expect("a described child").shard;
+            shards.insert((cluster, id), Shard::child(&checkpoint, child.state));
+        }
+        applied.replies.iter().for_each(|reply| add_reply(&mut replies, reply));
+        add_records(&mut records, &shard.store);
+        shards.insert((cluster, id), shard);
+    }
+    assert!(kinds.into_iter().eq(1..=18));
+    assert_eq!([records.finalize(), replies.finalize()], [2_875_690_193, 1_479_376_141]);
+}
+
 /// Applies a history in batches of `entries`, with a split and restarts. Returns the digests of all
 /// records after each round, and of all replies.
 fn digests(mut store: Store, seed: u64, entries: usize) -> [u32; 2] {
@@ -81,10 +118,7 @@ fn digests(mut store: Store, seed: u64, entries: usize) -> [u32; 2] {
             store.flush();
             store = store.crash();
         }
-        for (key, value) in store.raw() {
-            add_bytes(&mut records, &key);
-            add_bytes(&mut records, &value);
-        }
+        add_records(&mut records, &store);
     }
     assert!(duplicates > 0 && store.state().dedup.evicted_ms > 0, "results are found and evicted");
     [records.finalize(), replies.finalize()]
@@ -109,6 +143,13 @@ fn split(store: &Store, history: &mut History) {
     store.write(&mut state, overlay);
 }
 
+fn add_records(digest: &mut Hasher, store: &Store) {
+    for (key, value) in store.raw() {
+        add_bytes(digest, &key);
+        add_bytes(digest, &value);
+    }
+}
+
 fn add_reply(digest: &mut Hasher, reply: &Reply) {
     let (kind, number, results): (u64, u64, &[OperationResult]) = match &reply.outcome {
         Outcome::Applied { version, results } => (1, *version, results),
@@ -118,6 +159,26 @@ fn add_reply(digest: &mut Hasher, reply: &Reply) {
         Outcome::RetryWindowPassed => (5, 0, &[]),
         Outcome::Overloaded { .. } => (6, 0, &[]),
         Outcome::Invalid { .. } => (7, 0, &[]),
+        Outcome::Noted { version, note } => {
+            add_bytes(digest, note);
+            (8, *version, &[])
+        }
+        Outcome::Step(outcome) => {
+            add_bytes(digest, &outcome.encode());
+            (9, 0, &[])
+        }
+        Outcome::Round(replies) => {
+            replies.iter().for_each(|reply| add_reply(digest, reply));
+            (10, replies.len() as u64, &[])
+        }
+        Outcome::Locked { entity } => (11, entity.position, &[]),
+        Outcome::ImportTooOld { oldest } => (12, *oldest, &[]),
+        Outcome::Pinned(PinOutcome::Held { until_ms }) => (13, *until_ms, &[]),
+        Outcome::Pinned(PinOutcome::Gone { oldest }) => (14, *oldest, &[]),
+        Outcome::Pinned(PinOutcome::OutOfRange) => (15, 0, &[]),
+        Outcome::Reshaped(reshaped) => (16, reshaped.as_ref().map_or(0, |it| it.version), &[]),
+        Outcome::RangeTooLarge { limit } => (17, u64::from(*limit), &[]),
+        Outcome::CreatedInFuture => (18, 0, &[]),
         other => panic!("no request of the histories gets {other:?}"),
     };
     add_numbers(digest, &[kind, number, reply.term, reply.index]);

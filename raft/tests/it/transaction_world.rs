@@ -21,7 +21,7 @@ use coracle_storage::state::{Key, Kind, change_records};
 use coracle_storage_env::Mutant;
 
 use crate::apply_harness::{KEYSPACE, START_MS, operation};
-use crate::apply_store::Store;
+use crate::apply_store::{Raw, Store};
 
 /// The environment variable that names a mutant for the whole process.
 pub(crate) const MUTANT: &str = "CORACLE_MODEL_MUTANT";
@@ -92,6 +92,47 @@ fn rules() -> EntityRules {
 }
 
 impl Shard {
+    pub(crate) fn new() -> Shard {
+        let store = Store::with_rows(Bounds::DEFAULT);
+        Shard { state: store.state(), store }
+    }
+
+    /// Creates the child of a split from its parent's records.
+    pub(crate) fn child(checkpoint: &Raw, mut state: GroupState) -> Shard {
+        let store = Store::from_raw(checkpoint, Bounds::DEFAULT);
+        store.write(&mut state, store.overlay());
+        let child = Shard { state: store.state(), store };
+        child.check_locks();
+        child
+    }
+
+    /// Applies an entry. `other` is the neighbour that it absorbs.
+    pub(crate) fn apply(&mut self, index: u64, entry: &Bytes, other: Option<&Shard>) -> Applied {
+        let mut theirs = other.map(|other| other.store.overlay());
+        let reader = theirs.as_mut().map(|theirs| theirs.reader().expect("a healthy disk"));
+        let neighbour = other
+            .zip(reader.as_ref())
+            .map(|(other, reader)| Neighbour { state: &other.state, view: reader.view() });
+        let (mut overlay, position) = (self.store.overlay(), Position { term: 1, index });
+        let applied = apply(&mut overlay, &mut self.state, position, entry, neighbour.as_ref());
+        let applied = applied.expect("a valid entry");
+        self.store.write(&mut self.state, overlay);
+        self.check_locks();
+        applied
+    }
+
+    /// Copies a neighbour's keys. Nothing is compacted, so keys outside an arc are only copies of
+    /// their owner's.
+    pub(crate) fn ingest(&mut self, other: &Shard) {
+        let mut overlay = self.store.overlay();
+        for (key, value) in other.store.raw() {
+            if key[0] >= Kind::Data as u8 {
+                overlay.put_raw(key, value);
+            }
+        }
+        self.store.write(&mut self.state, overlay);
+    }
+
     fn descriptor(&self) -> Descriptor {
         self.state.descriptor.clone().expect("a described shard")
     }
@@ -139,8 +180,7 @@ impl World {
     /// Creates one shard that owns the whole ring and logs its changes.
     pub(crate) fn new() -> World {
         enable_mutant();
-        let store = Store::with_rows(Bounds::DEFAULT);
-        let shards = vec![Shard { state: store.state(), store }];
+        let shards = vec![Shard::new()];
         let (results, reference, expired) = Default::default();
         let mut world = World { shards, now_ms: START_MS, counter: 1, results, reference, expired };
         let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
@@ -171,18 +211,7 @@ impl World {
         let size = matches!(command, Command::Steps(_)).then(|| command.size());
         let entry = TimestampedCommand { timestamp, ceiling: timestamp, command }.encode();
         assert!(size.is_none_or(|size| size == entry.len()), "steps misreport their size");
-        let mut theirs = other.map(|other| other.store.overlay());
-        let reader = theirs.as_mut().map(|theirs| theirs.reader().expect("a healthy disk"));
-        let neighbour = other
-            .zip(reader.as_ref())
-            .map(|(other, reader)| Neighbour { state: &other.state, view: reader.view() });
-        let shard = &mut self.shards[at];
-        let (mut overlay, position) = (shard.store.overlay(), Position { term: 1, index });
-        let applied = apply(&mut overlay, &mut shard.state, position, &entry, neighbour.as_ref());
-        let applied = applied.expect("a valid entry");
-        shard.store.write(&mut shard.state, overlay);
-        shard.check_locks();
-        applied
+        self.shards[at].apply(index, &entry, other)
     }
 
     fn owner(&self, position: u64) -> usize {
@@ -385,11 +414,7 @@ impl World {
         let plan = SplitShard { planned, at: position, child, replicas, rules: rules() };
         let checkpoint = self.shards[at].store.raw();
         let Some(child) = self.entry(at, Command::Split(plan), 0, None).child else { return };
-        let (store, mut state) = (Store::from_raw(&checkpoint, Bounds::DEFAULT), child.state);
-        store.write(&mut state, store.overlay());
-        let child = Shard { state: store.state(), store };
-        child.check_locks();
-        self.shards.insert(at + 1, child);
+        self.shards.insert(at + 1, Shard::child(&checkpoint, child.state));
     }
 
     /// Lets the shard `at` absorb the next.
@@ -401,15 +426,8 @@ impl World {
         let freeze = FreezeShard { planned: self.shards[at + 1].planned(), merge };
         self.entry(at + 1, Command::Freeze(freeze), 0, None);
         let (frozen_at, other) = (self.counter, self.shards.remove(at + 1));
-        // Nothing is compacted, so keys outside an arc are only copies of their owner's.
         let shard = &mut self.shards[at];
-        let mut overlay = shard.store.overlay();
-        for (key, value) in other.store.raw() {
-            if key[0] >= Kind::Data as u8 {
-                overlay.put_raw(key, value);
-            }
-        }
-        shard.store.write(&mut shard.state, overlay);
+        shard.ingest(&other);
         let plan = AbsorbShard {
             planned: shard.planned(),
             merge,
