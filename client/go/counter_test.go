@@ -19,6 +19,12 @@ func testARateLimit(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 	equal(t, first, coracle.Counted{Applied: true, Value: 1, ExpiresAt: end})
 	equal(t, must(kv.TryIncrement(ctx, "ada", 1, coracle.AtMost(1))), coracle.Counted{ExpiresAt: end})
 	equal(t, must(kv.TryIncrement(ctx, "bob", 2, coracle.AtMost(1))), coracle.Counted{})
+	for _, limit := range []int64{0, 9} {
+		must(kv.Put(ctx, "eve", []byte("1")))
+		counted := must(kv.TryIncrement(ctx, "eve", 1, coracle.AtMost(limit), coracle.TTL(time.Hour)))
+		equal(t, []bool{counted.Applied, counted.ExpiresAt.IsZero()}, []bool{limit == 9, false})
+		equal(t, counted.ExpiresAt, must(kv.Get(ctx, "eve")).ExpiresAt)
+	}
 }
 
 func testSumsInATransaction(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {

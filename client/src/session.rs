@@ -57,7 +57,7 @@ impl SessionMark {
 pub struct RequestId {
     /// Random client id. A client has one for each shard that it writes to.
     pub client: u64,
-    /// Sequence number among the writes first sent to that shard.
+    /// Sequence number among the writes first sent to that shard. It rises in random steps.
     pub sequence: u64,
     /// Creation time: the client's estimate of cluster time, in milliseconds since 1970.
     pub birth: u64,
@@ -187,10 +187,10 @@ impl Session {
         u64::try_from((elapsed - elapsed / DRIFT_DIVISOR).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Opens a logical write that is first sent to `shard`.
-    pub(crate) fn open(&self, shard: ShardId) -> OpenWrite {
+    /// Opens a logical write that is first sent to `shard`. See [`Sequences::open`] for `gap`.
+    pub(crate) fn open(&self, shard: ShardId, gap: u32) -> OpenWrite {
         let sequences = self.sequences.lock().clone();
-        let sequence = sequences.lock().open(shard);
+        let sequence = sequences.lock().open(shard, gap);
         OpenWrite { sequences, sequence, created_ms: self.cluster_time_ms() }
     }
 
@@ -263,13 +263,13 @@ mod tests {
     #[test]
     fn watermark_follows_the_oldest_open_write_of_a_shard() {
         let session = Session::new(7);
-        let _stuck = session.open(ShardId(3));
-        let [first, second] = [5, 5].map(|shard| session.open(ShardId(shard)));
+        let _stuck = session.open(ShardId(3), 0);
+        let [first, second] = [5, 5].map(|shard| session.open(ShardId(shard), 0));
         assert_eq!((second.id().sequence, second.lowest_unanswered()), (2, 1));
         drop(first);
         assert_eq!(second.lowest_unanswered(), 2);
         session.renew_ids(8);
-        let third = session.open(ShardId(5));
+        let third = session.open(ShardId(5), 0);
         assert_eq!((third.id().client, third.lowest_unanswered()), (8, 1));
         assert_eq!((second.lowest_unanswered(), session.has_ids_of(&second)), (2, false));
     }
@@ -347,7 +347,7 @@ mod tests {
     async fn creation_times_follow_cluster_time_while_idle() {
         const NOW_MS: u64 = 1_800_000_000_000;
         let session = Arc::new(Session::new(7));
-        let created_ms = || session.open(ShardId(1)).id().birth;
+        let created_ms = || session.open(ShardId(1), 0).id().birth;
         assert_eq!(created_ms(), 0, "no server time is known yet");
         for server_ms in [NOW_MS + 500_000, NOW_MS, 0] {
             session.observe_server_time(server_ms);

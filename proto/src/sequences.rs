@@ -4,6 +4,9 @@
 //! stuck on a shard without a quorum would make every other shard retain its results. So a write
 //! gets the client id and next sequence number of the shard that it is first sent to, and keeps
 //! both across splits, merges and map changes.
+//!
+//! Processes that resume from one memory snapshot share their client ids, and may not notice. So a
+//! client leaves a random gap before each sequence number, and no two of them send the same id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +16,9 @@ use crate::shard_map::ShardId;
 /// Stride between client ids: 2⁶⁴ over the golden ratio, odd. It spreads them as well as random
 /// ids.
 const CLIENT_STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Sequence number from which a client needs new client ids. It takes 2³² writes to one shard.
+pub const SEQUENCE_MAX: u64 = 1 << 63;
 
 /// Allocator of per-shard client ids and sequence numbers.
 ///
@@ -50,14 +56,14 @@ impl Sequences {
         Sequences { next_client: client, by_shard: BTreeMap::new() }
     }
 
-    /// Allocates the shard's next sequence number.
-    pub fn open(&mut self, shard: ShardId) -> OpenSequence {
+    /// Skips `gap` of the shard's sequence numbers, and allocates the next.
+    pub fn open(&mut self, shard: ShardId, gap: u32) -> OpenSequence {
         if !self.by_shard.contains_key(&shard) {
             self.add_shard(shard);
         }
         let counter = self.by_shard.get_mut(&shard).expect("inserted above");
-        let sequence = counter.next;
-        counter.next += 1;
+        let sequence = counter.next + u64::from(gap);
+        counter.next = sequence + 1;
         counter.unanswered.insert(sequence);
         OpenSequence { shard, client: counter.client, sequence }
     }
@@ -101,8 +107,8 @@ mod tests {
     #[test]
     fn watermark_is_tracked_per_shard() {
         let mut sequences = Sequences::new(7);
-        let stuck = sequences.open(ShardId(1));
-        let [first, second] = [2, 2].map(|shard| sequences.open(ShardId(shard)));
+        let stuck = sequences.open(ShardId(1), 0);
+        let [first, second] = [2, 2].map(|shard| sequences.open(ShardId(shard), 0));
         assert_eq!((stuck.client, stuck.sequence), (7, 1));
         assert_eq!((first.sequence, second.sequence), (1, 2));
         assert_eq!(first.client, second.client);
@@ -116,20 +122,20 @@ mod tests {
     #[test]
     fn idle_shards_are_evicted_without_reusing_ids() {
         let mut sequences = Sequences::new(u64::MAX);
-        let stuck = sequences.open(ShardId(0));
+        let stuck = sequences.open(ShardId(0), 0);
         let mut clients = BTreeSet::from([stuck.client]);
         for shard in 1..=2 * SHARDS_MAX as u64 {
-            let open = sequences.open(ShardId(shard));
+            let open = sequences.open(ShardId(shard), 0);
             assert!(clients.insert(open.client), "{shard}");
             sequences.close(&open);
             assert!(sequences.by_shard.len() <= SHARDS_MAX);
         }
         assert_eq!(
-            sequences.open(ShardId(0)),
+            sequences.open(ShardId(0), 0),
             OpenSequence { sequence: 2, ..stuck },
             "not evicted"
         );
-        let again = sequences.open(ShardId(1));
+        let again = sequences.open(ShardId(1), 0);
         assert!(again.sequence == 1 && clients.insert(again.client));
     }
 }

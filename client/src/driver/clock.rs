@@ -6,6 +6,7 @@
 
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::reason::Fault;
+use coracle_proto::sequences::SEQUENCE_MAX;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -54,7 +55,11 @@ impl Driver {
                 self.watcher.renew_client_ids();
             }
         }
-        self.watcher.session.open(shard)
+        let write = self.watcher.session.open(shard, self.watcher.random_bits() as u32);
+        if write.id().sequence >= SEQUENCE_MAX {
+            self.watcher.renew_client_ids();
+        }
+        write
     }
 
     fn has_clock_jumped(&self) -> bool {

@@ -11,8 +11,9 @@ use coracle_proto::v1;
 use coracle_proto::v1::condition::Kind as Condition;
 
 use super::{Batch, CallContext, Delete, Increment, Operation, Pending, Put, When, ttl_ms};
-use crate::answer::{BatchOutcome, Cas, Counter, Entry, Written};
+use crate::answer::{BatchOutcome, Cas, Counter, Entry, Version, Written};
 use crate::error::Error;
+use crate::queue::store::time_ms;
 
 /// Result of [`Put::replaced`] and [`Delete::replaced`].
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -139,13 +140,29 @@ impl Increment {
     /// Adds only if the sum is within `bounds`, such as `0..` or `..=100`. Otherwise it changes
     /// nothing and returns `None`. The counter keeps its TTL.
     pub fn within(self, bounds: impl RangeBounds<i64>) -> Pending<Option<Counter>> {
-        let counted = self.try_within(bounds);
-        Box::pin(async move { Ok(counted.await?.counter) })
+        let counted = self.add_within(bounds);
+        Box::pin(async move { Ok(counted.await?.0.counter) })
     }
 
     /// Like [`Increment::within`], and returns the key's expiry whether it adds or not, so that a
     /// rate limiter takes one call. The bounds `..` allow any sum.
+    ///
+    /// A counter that exists without an expiry gets the [`Increment::ttl`] too, by a second write.
+    /// So a limit ends even if something else has created its key.
     pub fn try_within(self, bounds: impl RangeBounds<i64>) -> Pending<Counted> {
+        let (context, key, ttl) = (self.context.clone(), self.operation.wire.key.clone(), self.ttl);
+        let adding = self.add_within(bounds);
+        Box::pin(async move {
+            let (mut counted, version) = adding.await?;
+            if let (None, Some(ttl), Some(version)) = (counted.expires_at_ms, ttl, version) {
+                counted.expires_at_ms = expire(context, key, version, ttl).await;
+            }
+            Ok(counted)
+        })
+    }
+
+    /// Also returns the version that the key has afterwards, unless it is absent.
+    fn add_within(self, bounds: impl RangeBounds<i64>) -> Pending<(Counted, Option<Version>)> {
         let Increment { context, operation, ttl } = self;
         let operation = operation.within(bounds);
         Box::pin(async move {
@@ -154,9 +171,22 @@ impl Increment {
             let result = outcome.results.first().ok_or_else(|| Error::wrong_response(true))?;
             let counter =
                 written(&outcome).map(|written| Counter { value: result.counter, written });
-            let refused = result.current.as_ref().and_then(|entry| entry.expires_at_ms);
-            Ok(Counted { counter, expires_at_ms: expiries[0].or(refused) })
+            let refused = result.current.as_ref();
+            let expires_at_ms = expiries[0].or(refused.and_then(|entry| entry.expires_at_ms));
+            let version = outcome.applied.or(refused.map(|entry| entry.version));
+            Ok((Counted { counter, expires_at_ms }, version))
         })
+    }
+}
+
+/// Gives a TTL to a key that still has this version, and returns its expiry. A failure is no error,
+/// because the increment has been decided, and the next one tries again.
+async fn expire(context: CallContext, key: Bytes, version: Version, ttl: Duration) -> Option<u64> {
+    let touch = Operation::touch(key, ttl).if_version(version);
+    let outcome = Batch::new(context, [touch]).send().await.ok()?;
+    match outcome.applied {
+        Some(version) => Some(time_ms(version) + ttl_ms(Some(ttl)).ok()?),
+        None => outcome.results.first()?.current.as_ref()?.expires_at_ms,
     }
 }
 

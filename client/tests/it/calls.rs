@@ -181,8 +181,8 @@ async fn watermark_is_the_oldest_open_write() {
     let seen = cluster.take_requests();
     let writes = seen.iter().filter_map(|seen| Some((seen.request_id?, seen.lowest_unanswered)));
     let (ids, lowest): (Vec<_>, Vec<_>) = writes.unzip();
-    let marks: Vec<_> = ids.iter().map(|id| id.sequence).zip(lowest).collect();
-    assert_eq!(marks, [(1, 1), (2, 1), (3, 1), (4, 4)]);
+    assert!(ids.is_sorted_by(|earlier, later| earlier.sequence < later.sequence));
+    assert_eq!(lowest, [0, 0, 0, 3].map(|oldest| ids[oldest].sequence));
     assert!(ids.iter().all(|id| id.client == ids[0].client && id.client != 0));
     assert!(ids.iter().all(|id| id.birth >= 1_000_000), "ids carry cluster time: {ids:?}");
     assert!(ids[3].birth > ids[0].birth, "creation times advance");
@@ -200,8 +200,11 @@ async fn in_flight_is_bounded_and_calls_wait() {
     let most = cluster.most_at_once(N1);
     assert!((1..=4).contains(&most), "{most} at once");
     let seen = cluster.take_requests();
-    let open =
-        seen.iter().filter_map(|seen| Some(seen.request_id?.sequence - seen.lowest_unanswered));
+    let sequences = || seen.iter().filter_map(|seen| Some(seen.request_id?.sequence));
+    let open = seen.iter().filter_map(|seen| {
+        let older = seen.lowest_unanswered..seen.request_id?.sequence;
+        Some(sequences().filter(|sequence| older.contains(sequence)).count())
+    });
     let open = open.max().expect("the puts were seen");
     assert!(open < 4, "queued writes do not hold back the client watermark");
 }

@@ -27,8 +27,7 @@ async fn ttl_counts_from_the_first_increment() {
     assert_eq!(count().await, 1);
     assert!(expiry(&kv).await >= Some(first + 60_000));
 
-    kv.increment("n", 1).await.expect("an increment");
-    assert_eq!(expiry(&kv).await, None, "a plain increment clears the TTL");
+    kv.put("n", "2").await.expect("a put");
     assert_eq!((count().await, expiry(&kv).await), (3, None));
 }
 
@@ -44,6 +43,22 @@ async fn increment_sees_the_earlier_operations_of_its_batch() {
     assert_eq!(run(Operation::put("n", "5").ttl(MINUTE), add().keep_ttl()).await, (6, true));
     assert_eq!(run(Operation::put("n", "5"), add().ttl(MINUTE)).await, (6, false));
     assert_eq!(run(Operation::delete("n"), add().ttl(MINUTE).keep_ttl()).await, (1, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_limit_ends_although_its_key_was_permanent() {
+    let fake = FakeCluster::start();
+    let kv = fake.client().await;
+    for limit in [0, 9] {
+        kv.put("n", "1").await.expect("a put");
+        kv.increment("n", 1).ttl(MINUTE).within(..=limit).await.expect("an increment");
+        assert_eq!(expiry(&kv).await, None, "a stock stays");
+        let counted = kv.increment("n", 1).ttl(MINUTE).try_within(..=limit).await.unwrap();
+        assert_eq!(counted.counter.map(|counter| counter.value), (limit == 9).then_some(3));
+        assert!(counted.expires_at_ms.is_some() && counted.expires_at_ms == expiry(&kv).await);
+        fake.advance(MINUTE);
+        assert_eq!(kv.get("n").await.expect("a get"), None);
+    }
 }
 
 #[tokio::test(start_paused = true)]

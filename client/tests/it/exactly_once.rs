@@ -121,6 +121,21 @@ async fn a_copy_of_a_client_draws_its_own_id() {
     assert_eq!(first.increment("n", 1).await.expect("under the old id").value, 52);
 }
 
+/// The extra write gives one copy other random numbers, as the system does after a resume.
+#[tokio::test(start_paused = true)]
+async fn copies_that_notice_nothing_do_not_share_a_result() {
+    let cluster = start(1, 2);
+    let copy = async || cluster.client_builder().seed(7).connect().await.expect("a client");
+    let (first, second) = (copy().await, copy().await);
+    let [other, seat] = &keys_of(&cluster, &cluster.client().await).await[..] else { panic!() };
+    for kv in [&first, &second, &second] {
+        kv.delete(other.clone()).await.expect("a delete");
+    }
+    first.delete(seat.clone()).await.expect("a delete");
+    assert_eq!(second.increment(seat.clone(), 1).await.expect("an increment").value, 1);
+    assert_eq!(first.increment(seat.clone(), 1).await.expect("an increment").value, 2);
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_new_writes_change_their_client_id_after_a_reconnect_or_a_jump_of_the_clock() {
     let cluster = start(1, 1);

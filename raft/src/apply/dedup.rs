@@ -371,6 +371,7 @@ impl Dedup {
         let found =
             cached.map_or_else(|| read_results(batch, client, below, SCAN_RECORDS_MAX), Ok)?;
         let is_complete = found.len() < SCAN_RECORDS_MAX;
+        let dropped = found.len();
         watermark.dropped_below = watermark.lowest_unanswered;
         for ResultInfo { sequence, created_ms, bytes } in found {
             batch.change_result(ResultOp { client, sequence, created: created_ms, values: None });
@@ -381,7 +382,7 @@ impl Dedup {
                 watermark.dropped_below = sequence;
             }
         }
-        if is_complete && !is_cached && self.cache.should_load(client, *watermark) {
+        if is_complete && !is_cached && self.cache.should_load(client, dropped) {
             // Usually runs once per busy client after a restart.
             let remaining = watermark.dropped_below..WATERMARK_SEQUENCE;
             let remaining = read_results(batch, client, remaining, recent::LOADED_MAX + 1)?;

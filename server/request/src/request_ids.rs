@@ -36,7 +36,7 @@ impl RequestIds {
     /// Issues an id for a write that is expected to go to `shard`.
     pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> IssuedId {
         let mut sequences = self.sequences.lock();
-        let open_sequence = sequences.open(shard);
+        let open_sequence = sequences.open(shard, 0);
         let lowest_unanswered = sequences.lowest_unanswered(&open_sequence);
         drop(sequences);
         let (birth, OpenSequence { client, sequence, .. }) = (self.clock.now_ms(), open_sequence);

@@ -11,11 +11,11 @@ use std::ops::Range;
 use parking_lot::Mutex;
 
 /// Advance of a client watermark that triggers deleting the results below it. Amortizes one seek
-/// over this many writes.
+/// over this many writes of a client that leaves no gaps between its sequence numbers.
 pub(super) const DROP_STEP: u64 = 64;
-/// Cached clients, sized for a group's concurrent writers. Beyond it clients are evicted
-/// round-robin.
-const CLIENTS_MAX: usize = 1_024;
+/// Cached clients, sized for a group's concurrent writers: 800 KB. Beyond it clients are evicted
+/// round-robin, and their next write reads the store.
+const CLIENTS_MAX: usize = 4_096;
 /// Cached results of all clients: 400 KB, up to four times that with spare capacity. Beyond it the
 /// client with the most keeps its newer half: overload leaves tens of thousands above the slowest
 /// write, and the next write is newer than all of them.
@@ -53,9 +53,9 @@ struct Clients {
     results: usize,
     /// The client id at which round-robin eviction resumes.
     next_evicted: u64,
-    /// Clients evicted with many results, each with the watermark that it must reach before they
-    /// are reloaded: one write, to any group, per result.
-    deferred: VecDeque<(u64, u64)>,
+    /// Clients evicted with many results, each with the number that it must release before they are
+    /// reloaded.
+    deferred: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug)]
@@ -136,15 +136,15 @@ impl DedupCache {
         Some(found.take(max).copied().collect())
     }
 
-    /// Returns whether to load a client's results at this watermark. False if its newest are
-    /// cached: the watermark will pass the others.
-    pub(super) fn should_load(&self, id: u64, watermark: ClientWatermark) -> bool {
-        let clients = self.0.lock();
+    /// Counts the results that a client has `released`, and returns whether to load the others.
+    /// False if its newest are cached: the watermark will pass the rest.
+    pub(super) fn should_load(&mut self, id: u64, released: usize) -> bool {
+        let clients = self.0.get_mut();
+        if let Some(left) = clients.deferred.remove(&id).filter(|left| *left > released) {
+            clients.deferred.insert(id, left - released);
+            return false;
+        }
         !clients.clients.contains_key(&id)
-            && !clients
-                .deferred
-                .iter()
-                .any(|(client, until)| *client == id && watermark.lowest_unanswered < *until)
     }
 
     /// Caches a client's records. `results` must be all that have not been deleted, in order.
@@ -152,7 +152,7 @@ impl DedupCache {
         self.remove_client(id);
         let clients = self.0.get_mut();
         if results.len() > LOADED_MAX {
-            return clients.deferred(id, watermark, results.len());
+            return clients.defer(id, results.len());
         }
         clients.results += results.len();
         let client = CachedClient {
@@ -247,10 +247,10 @@ impl Clients {
                 self.clients.range(self.next_evicted..).next().or(self.clients.iter().next());
             let id = *next.expect("the cache is not empty").0;
             self.next_evicted = id.wrapping_add(1);
-            let CachedClient { watermark, results, .. } =
+            let CachedClient { results, .. } =
                 self.clients.remove(&id).expect("the client was just found");
             self.results -= results.len();
-            self.deferred(id, watermark, results.len());
+            self.defer(id, results.len());
         }
         while self.results > RESULTS_MAX {
             let largest = self.clients.values_mut().max_by_key(|client| client.results.len());
@@ -258,16 +258,15 @@ impl Clients {
         }
     }
 
-    fn deferred(&mut self, id: u64, watermark: ClientWatermark, results: usize) {
-        // The watermark advances further than this before the next load anyway.
+    /// Delays a client's next load until it costs about one read for each released result.
+    fn defer(&mut self, id: u64, results: usize) {
         if (results as u64) < DROP_STEP {
             return;
         }
-        self.deferred.retain(|(client, _)| *client != id);
-        self.deferred.push_back((id, watermark.lowest_unanswered.saturating_add(results as u64)));
-        if self.deferred.len() > CLIENTS_MAX {
-            self.deferred.pop_front();
+        if self.deferred.len() == CLIENTS_MAX {
+            self.deferred.pop_first();
         }
+        self.deferred.insert(id, results);
     }
 }
 
@@ -291,17 +290,16 @@ mod tests {
         let (mut cache, max) = (DedupCache::default(), LOADED_MAX as u64);
         cache.load(1, watermark(0), results(0..max + 1));
         assert!(!cache.proves_absent(1, 0), "a client above the load limit is not cached");
-        assert!(!cache.should_load(1, watermark(max)));
-        assert!(cache.should_load(1, watermark(max + 1)));
-        assert!(cache.should_load(2, watermark(0)));
+        assert!(!cache.should_load(1, LOADED_MAX));
+        assert!(cache.should_load(1, 1));
+        assert!(cache.should_load(2, 0));
 
-        // One client too many: one is evicted, and reloaded once its watermark has advanced by its
-        // number of results.
+        // One client too many: one is evicted, and reloaded once it has released as many results.
         for id in 1..=CLIENTS_MAX as u64 + 1 {
             cache.load(id, watermark(0), results(0..if id == 1 { 100 } else { 0 }));
         }
         assert!(cache.watermark(1).is_none() && cache.results(1, 0..1, 1).is_none());
-        assert!(!cache.should_load(1, watermark(99)) && cache.should_load(1, watermark(100)));
+        assert!(!cache.should_load(1, 99) && cache.should_load(1, 1));
         assert!(cache.proves_absent(2, 0) && cache.proves_absent(CLIENTS_MAX as u64 + 1, 0));
     }
 
@@ -337,10 +335,7 @@ mod tests {
             }
         }
         assert!(all.len() > RESULTS_MAX && cache.results(1, 0..64, 8).is_none());
-        assert!(
-            !cache.should_load(1, watermark(count)),
-            "the watermark will pass the uncached results"
-        );
+        assert!(!cache.should_load(1, 1), "the watermark will pass the uncached results");
         assert_eq!(cache.results(2, 0..200, 200).unwrap().len(), 100, "other clients stay cached");
     }
 }
