@@ -44,7 +44,7 @@ pub use data::{
 };
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, ListTasks, Queue, RingOf, Subscription, Watch};
-pub use files::{Column, Export, ExportFormat, Import, RecordFormat, Table};
+pub use files::{Accept, Column, Escapes, Export, ExportFormat, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
 pub use regions::{LayoutArgs, Region, Ring};
@@ -87,8 +87,8 @@ pub enum Command {
         alias = "set",
         after_help = "Examples:\n  \
         coracle put hello world\n  \
-        coracle put photo @cat.jpg --ttl 1h\n  \
-        date | coracle put now -\n  \
+        coracle put photo --value-file cat.jpg --ttl 1h\n  \
+        date | coracle put now --value-file -\n  \
         coracle put --literal -- \"$key\" \"$value\"\n  \
         coracle put lock/a me --if-absent"
     )]
@@ -108,8 +108,8 @@ pub enum Command {
              coracle increment visits\n  \
              coracle increment stock/7 -5 --min 0\n  \
              coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
-             is not an integer is left unchanged (exit code 2).\nIncrementing a key removes \
-             its time to live, unless --ttl or --keep-ttl is given."
+             is not an integer is left unchanged (exit code 2).\nThe key keeps its time \
+             to live, unless --no-ttl is given."
     )]
     Increment(Increment),
     /// Change a key's time to live
@@ -134,7 +134,7 @@ pub enum Command {
          put KEY VALUE [--ttl TIME] [--keep-ttl]\n  \
          touch KEY --ttl TIME\n  \
          delete KEY\n  \
-         increment KEY [BY] [--ttl TIME] [--keep-ttl] [--min N] [--max N]\n  \
+         increment KEY [BY] [--ttl TIME] [--no-ttl] [--min N] [--max N]\n  \
          check KEY                   only checks a condition\n  \
          push QUEUE BODY [--delay TIME]\n\nAll but push accept -k KEYSPACE and one \
          condition:\n\
@@ -159,10 +159,10 @@ pub enum Command {
     /// Import records from a file
     #[command(after_help = "Examples:\n  \
         coracle import users.ndjson --resume users.state\n  \
-        coracle import table.tsv --skip-bad\n  \
+        coracle import table.tsv --escapes on --replace\n  \
         coracle import people.csv --key-column id --value-column name\n  \
-        etcdctl get '' --prefix -w json | coracle import -\n\nTo move from etcd, \
-        Consul, DynamoDB or Redis, see docs/migrating.md")]
+        etcdctl get '' --prefix -w json | coracle import - --format etcd\n\nTo move from \
+        etcd, Consul, DynamoDB or Redis, see docs/migrating.md")]
     Import(Import),
     /// Export keys to a file, at a consistent version
     #[command(after_help = "Examples:\n  \

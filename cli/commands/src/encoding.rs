@@ -6,6 +6,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Encoding;
+use crate::quote::controls_display;
+
+/// First characters that make a spreadsheet read a cell as a formula or as a quotation.
+const ACTIVE_STARTS: &[u8] = b"=+-@\"";
 
 /// JSON form of a byte string.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -41,7 +45,7 @@ pub fn encode(encoding: Encoding, bytes: &[u8]) -> Vec<u8> {
         Encoding::Utf8 => bytes.to_vec(),
         Encoding::Hex => hex(bytes).into_bytes(),
         Encoding::Base64 => STANDARD.encode(bytes).into_bytes(),
-        Encoding::Escape => escape(bytes).into_bytes(),
+        Encoding::Escape => escape_cell(bytes).into_bytes(),
     }
 }
 
@@ -86,7 +90,7 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\\' => out.push_str("\\\\"),
                 // An unescaped byte order mark would be stripped at the start of a file.
-                char if char.is_control() || char == '\u{feff}' => {
+                char if controls_display(char) || char == '\u{feff}' => {
                     let mut utf8 = [0; 4];
                     for byte in char.encode_utf8(&mut utf8).bytes() {
                         out.push_str(&format!("\\x{byte:02x}"));
@@ -102,7 +106,26 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
-/// Reverses [`escape`].
+/// Like [`escape`], for a cell of a table. A spreadsheet reads the result as text or as a number.
+pub fn escape_cell(bytes: &[u8]) -> String {
+    let text = escape(bytes);
+    let is_negative = |digits: &[u8]| digits.iter().all(|it| it.is_ascii_digit() || *it == b'.');
+    match bytes {
+        [b'-', rest @ ..] if is_negative(rest) => text,
+        [first, ..] if ACTIVE_STARTS.contains(first) => format!("\\x{first:02x}{}", &text[1..]),
+        _ => text,
+    }
+}
+
+/// Returns a cell without the escape by which [`escape_cell`] keeps it from being a formula.
+pub(crate) fn without_cell_escape(cell: &[u8]) -> &[u8] {
+    match cell.split_at_checked(4).map(|(start, rest)| (unescape(start), rest)) {
+        Some((Ok(first), rest)) if first.len() == 1 && ACTIVE_STARTS.contains(&first[0]) => rest,
+        _ => cell,
+    }
+}
+
+/// Reverses [`escape`] and [`escape_cell`].
 pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
     if !text.contains(&b'\\') {
         return Ok(text.to_vec());
@@ -168,6 +191,22 @@ mod tests {
         }
         let error = unescape(b"ab\\q").unwrap_err();
         assert!(error.contains("byte 2"), "{error}");
+    }
+
+    #[test]
+    fn a_cell_begins_no_formula_or_quotation_and_keeps_its_direction() {
+        for (text, cell) in [
+            ("=1+1", r"\x3d1+1"),
+            ("+1", r"\x2b1"),
+            ("@a", r"\x40a"),
+            ("\"a\"", r#"\x22a""#),
+            ("-1+A1", r"\x2d1+A1"),
+            ("-1.5", "-1.5"),
+            ("a=\u{202e}", r"a=\xe2\x80\xae"),
+        ] {
+            assert_eq!(encode(Encoding::Escape, text.as_bytes()), cell.as_bytes());
+            assert_eq!(decode(Encoding::Escape, cell).unwrap(), text.as_bytes());
+        }
     }
 
     #[test]

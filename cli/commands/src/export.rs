@@ -18,6 +18,7 @@ use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
 use crate::files::Replacement;
+use crate::import::cuts::{FIRST_MARK, INCOMPLETE, LAST_MARK};
 use crate::import::record::Position;
 use crate::import::{PATIENCE, record};
 use crate::output::{Output, Progress, bytes, count_of};
@@ -26,10 +27,6 @@ use crate::state;
 
 /// Interval at which the file is synced and progress is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Last line of an export to a pipe that did not finish. It is a record in no format, so that what
-/// the pipe has received cannot pass for all keys.
-const INCOMPLETE: &str = "coracle export did not finish: records are missing\n";
 
 /// Size of the buffers for the file.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -71,20 +68,35 @@ pub(crate) struct Sink<'a> {
     file: Option<BufWriter<Replacement>>,
     path: &'a Path,
     output: &'a Output,
+    format: RecordFormat,
+    /// The length and checksum of the output, including that of earlier runs.
+    written: Position,
+    /// Whether the latest record lacks its line end, before which the last one gets its mark.
+    is_in_line: bool,
     is_complete: bool,
 }
 
 impl<'a> Sink<'a> {
     /// Opens a file, or standard output for `-`, for an export that cannot be resumed.
-    pub(crate) fn create(path: &'a Path, output: &'a Output) -> Result<Sink<'a>, Failure> {
-        Sink::open(path, false, output)
+    pub(crate) fn create(
+        path: &'a Path,
+        format: RecordFormat,
+        output: &'a Output,
+    ) -> Result<Sink<'a>, Failure> {
+        Sink::open(path, format, false, output)
     }
 
     /// Fails if another export writes the file.
-    fn open(path: &'a Path, is_resumable: bool, output: &'a Output) -> Result<Sink<'a>, Failure> {
+    fn open(
+        path: &'a Path,
+        format: RecordFormat,
+        is_resumable: bool,
+        output: &'a Output,
+    ) -> Result<Sink<'a>, Failure> {
         let file = (path != Path::new("-")).then(|| Replacement::begin(path, is_resumable));
         let file = file.transpose()?.map(|file| BufWriter::with_capacity(BUFFER_BYTES, file));
-        Ok(Sink { file, path, output, is_complete: false })
+        let written = Position::default();
+        Ok(Sink { file, path, output, format, written, is_in_line: false, is_complete: false })
     }
 
     /// Returns whether the records go to standard output.
@@ -92,14 +104,39 @@ impl<'a> Sink<'a> {
         self.file.is_none()
     }
 
-    /// Appends text.
-    pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
+    /// Returns the bytes written so far.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.written.offset
+    }
+
+    /// Appends a record.
+    pub(crate) fn record(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        expires_at_ms: Option<u64>,
+    ) -> Result<(), Failure> {
+        let mark = if self.written.offset == 0 { self.mark(FIRST_MARK) } else { "" };
+        let line = record::write(self.format, key, value, expires_at_ms);
+        let before = if std::mem::replace(&mut self.is_in_line, true) { "\n" } else { "" };
+        self.write(&[before, line.trim_end_matches('\n'), mark].concat())
+    }
+
+    fn mark(&self, mark: &'static str) -> &'static str {
+        if self.format == RecordFormat::Ndjson { mark } else { "" }
+    }
+
+    fn write(&mut self, text: &str) -> Result<(), Failure> {
+        self.written.advance(text.as_bytes());
         let Some(file) = &mut self.file else { return self.output.data(text.as_bytes()) };
         file.write_all(text.as_bytes()).map_err(|error| Failure::io("write", self.path, &error))
     }
 
     /// Syncs the output, and moves a completed file into place.
     pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+        if std::mem::take(&mut self.is_in_line) {
+            self.write(&format!("{}\n", self.mark(LAST_MARK)))?;
+        }
         self.flush(Replacement::commit)?;
         self.is_complete = true;
         Ok(())
@@ -118,12 +155,13 @@ impl<'a> Sink<'a> {
 
     /// Continues after the records of `stored`, and returns their checksum. Returns `None`, and
     /// starts over, if the part does not hold them any more.
-    fn resume(&self, stored: &ExportState) -> io::Result<Option<u32>> {
+    fn resume(&mut self, stored: &ExportState) -> io::Result<Option<u32>> {
         let Some(mut file) = self.part() else { return Ok((stored.bytes == 0).then_some(0)) };
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(stored.bytes));
-        let mut read = Position::default();
-        while let chunk @ [_, ..] = reader.fill_buf()? {
+        let (mut read, mut is_in_line) = (Position::default(), false);
+        while let chunk @ [.., last] = reader.fill_buf()? {
             let len = chunk.len();
+            is_in_line = *last != b'\n';
             read.advance(chunk);
             reader.consume(len);
         }
@@ -131,6 +169,9 @@ impl<'a> Sink<'a> {
         let len = if is_intact { stored.bytes } else { 0 };
         file.set_len(len)?;
         file.seek(SeekFrom::Start(len))?;
+        if is_intact {
+            (self.written, self.is_in_line) = (read, is_in_line);
+        }
         Ok(is_intact.then_some(read.crc))
     }
 }
@@ -138,8 +179,9 @@ impl<'a> Sink<'a> {
 impl Drop for Sink<'_> {
     fn drop(&mut self) {
         if !self.is_complete && self.part().is_none() {
+            let before = if self.is_in_line { "\n" } else { "" };
             // The command is already failing.
-            let _ = self.write(INCOMPLETE);
+            let _ = self.write(&format!("{before}{INCOMPLETE}\n"));
         }
     }
 }
@@ -201,8 +243,8 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
         state::check_distinct(path, &export.file, "the output file")?;
     }
     // The state is read under the file's lock, so that no other export advances it.
-    let sink = Sink::open(&export.file, export.resume.is_some(), output)?;
-    let initial = load_state(&export, &sink, format, &name, &prefix)?;
+    let mut sink = Sink::open(&export.file, format, export.resume.is_some(), output)?;
+    let initial = load_state(&export, &mut sink, &name, &prefix)?;
     let token = encoding::decode(Encoding::Hex, &initial.resume_token).map_err(Failure::failed)?;
     let client = target.client(global).await?;
     let all = rings::list(&client).await?;
@@ -214,14 +256,8 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     let scan = scan.timeout(global.timeout.unwrap_or(PATIENCE));
     let progress = output.progress();
     let state_file = export.resume.clone();
-    let mut run = ExportRun {
-        format,
-        sink,
-        current: initial,
-        state_file,
-        saved_at: Instant::now(),
-        progress,
-    };
+    let mut run =
+        ExportRun { sink, current: initial, state_file, saved_at: Instant::now(), progress };
     // A state file keeps a token, with which a later run comes back.
     let mut pages = if run.state_file.is_some() { scan.pages() } else { scan.pages_to_end() };
     loop {
@@ -257,8 +293,7 @@ fn scan_failure(error: &Error, state_file: Option<&Path>) -> Failure {
 /// a completed run, or if its records are gone.
 fn load_state(
     export: &Export,
-    sink: &Sink<'_>,
-    format: RecordFormat,
+    sink: &mut Sink<'_>,
     keyspace: &str,
     prefix: &Bytes,
 ) -> Result<ExportState, Failure> {
@@ -266,7 +301,7 @@ fn load_state(
     let fresh = ExportState {
         file: export.file.display().to_string(),
         keyspace: keyspace.to_owned(),
-        format: format!("{format:?}").to_lowercase(),
+        format: format!("{:?}", sink.format).to_lowercase(),
         prefix: String::from_utf8_lossy(&hex).into_owned(),
         crc: Some(0),
         ..ExportState::default()
@@ -298,7 +333,6 @@ fn load_state(
 }
 
 struct ExportRun<'a> {
-    format: RecordFormat,
     sink: Sink<'a>,
     current: ExportState,
     state_file: Option<PathBuf>,
@@ -308,14 +342,10 @@ struct ExportRun<'a> {
 
 impl ExportRun<'_> {
     fn write_page(&mut self, page: Page) -> Result<(), Failure> {
-        let mut crc = crc32fast::Hasher::new_with_initial(self.current.crc.unwrap_or(0));
         for pair in &page.entries {
-            let text = record::write(self.format, &pair.key, &pair.value, pair.expires_at_ms);
-            self.sink.write(&text)?;
-            self.current.bytes += text.len() as u64;
-            crc.update(text.as_bytes());
+            self.sink.record(&pair.key, &pair.value, pair.expires_at_ms)?;
         }
-        self.current.crc = Some(crc.finalize());
+        (self.current.bytes, self.current.crc) = (self.sink.bytes(), Some(self.sink.written.crc));
         self.current.records += page.entries.len() as u64;
         self.current.version = page.version.to_string();
         let token = encoding::encode(Encoding::Hex, &page.resume_token);
@@ -333,6 +363,7 @@ impl ExportRun<'_> {
     /// Moves the completed file into place, then marks the state as done.
     fn finish(&mut self) -> Result<(), Failure> {
         self.sink.finish()?;
+        (self.current.bytes, self.current.crc) = (self.sink.bytes(), Some(self.sink.written.crc));
         self.current.done = true;
         match &self.state_file {
             Some(path) => state::save(path, &self.current),
@@ -373,18 +404,51 @@ mod tests {
     use crate::files::part_of;
     use crate::import::record::Records;
 
-    #[test]
-    fn import_refuses_the_last_line_of_an_unfinished_export() {
-        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
-            let output = Output::capturing(Format::Table);
-            let mut sink = Sink::create(Path::new("-"), &output).unwrap();
-            sink.write(&record::write(format, b"a", b"1", None)).unwrap();
-            drop(sink);
-            let text = output.take_captured();
-            let parsed = Records::new(&text[..], format, Position::default());
-            let accepted: Vec<bool> = parsed.map(|it| it.unwrap().record.is_ok()).collect();
-            assert_eq!(accepted, [true, false], "{format:?}");
+    fn exported(format: RecordFormat, keys: &[&str], is_finished: bool) -> String {
+        let output = Output::capturing(Format::Table);
+        let mut sink = Sink::create(Path::new("-"), format, &output).unwrap();
+        keys.iter().for_each(|key| sink.record(key.as_bytes(), b"22", None).unwrap());
+        if is_finished {
+            sink.finish().unwrap();
         }
+        drop(sink);
+        String::from_utf8(output.take_captured()).unwrap()
+    }
+
+    fn is_whole(format: RecordFormat, text: &str) -> bool {
+        let mut parsed = Records::new(text.as_bytes(), format, Position::default());
+        parsed.all(|it| it.is_ok_and(|it| it.record.is_ok()))
+    }
+
+    #[test]
+    fn import_refuses_an_export_that_is_unfinished_or_cut_off() {
+        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
+            assert!(!is_whole(format, &exported(format, &["a"], false)), "{format:?}");
+            let text = exported(format, &["a", "b", "c"], true);
+            assert!(is_whole(format, &text), "{text}");
+            assert!(!is_whole(format, &text[..text.rfind("22").unwrap() + 1]), "{text}");
+        }
+        let format = RecordFormat::Ndjson;
+        let (text, one) =
+            (exported(format, &["a", "b", "c"], true), exported(format, &["d"], true));
+        let lines: Vec<&str> = text.split_inclusive('\n').collect();
+        assert_eq!(lines.len(), 3);
+        for (text, expected) in [
+            (lines[..2].concat(), false),
+            (lines[..2].concat().replace('\n', "\r\n"), false),
+            ([lines[0], &text].concat(), false),
+            ([&*text, &one, &text].concat(), true),
+            ([lines[2], lines[1], lines[0]].concat(), true),
+            (lines[..2].concat().replace(' ', ""), true),
+        ] {
+            assert_eq!(is_whole(format, &text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn json_lines_cannot_control_a_terminal() {
+        let text = exported(RecordFormat::Ndjson, &["\u{9b}\u{202e}"], true);
+        assert!(text.contains(r#""\u009b\u202e""#), "{text}");
     }
 
     #[test]
@@ -415,9 +479,9 @@ mod tests {
             addressing: crate::args::Addressing { keyspace: None, encoding: None },
         };
         let finish = || {
-            let mut sink = Sink::open(&path, true, &output).unwrap();
-            let state = load_state(&export, &sink, RecordFormat::Tsv, "default", &Bytes::new());
-            sink.write("c\t3\n").unwrap();
+            let mut sink = Sink::open(&path, RecordFormat::Tsv, true, &output).unwrap();
+            let state = load_state(&export, &mut sink, "default", &Bytes::new());
+            sink.record(b"c", b"3", None).unwrap();
             sink.finish().unwrap();
             (state.unwrap(), fs::read_to_string(&path).unwrap())
         };
@@ -425,7 +489,9 @@ mod tests {
         let crc = Some(crc32fast::hash(b"a\t1\n"));
         let half = ExportState { bytes: 4, records: 1, crc, ..fresh.0.clone() };
         let resumed = (half.clone(), "a\t1\nc\t3\n".to_owned());
+        let in_line = ExportState { bytes: 3, crc: Some(crc32fast::hash(b"a\t1")), ..half.clone() };
         for (stored, part, expected) in [
+            (in_line.clone(), "a\t1\nb", &(in_line, resumed.1.clone())),
             (half.clone(), "a\t1\nb\t", &resumed),
             (ExportState { crc: None, ..half.clone() }, "a\t1\n", &resumed),
             (half.clone(), "x\t7\ny\t8\n", &fresh),

@@ -2,12 +2,15 @@
 //! can resume. `source` opens the file, `table` detects its format, `record` parses it,
 //! `read_ahead` queues the records, `writes` orders them, `sender` sends them, and `state` saves
 //! progress. `json_list`, `dynamodb` and `redis` parse the dumps of other stores, and `members` an
-//! application's JSON lines. `row_checks` refuses or warns of a row that may be misread.
+//! application's JSON lines. `row_checks` refuses a row that may be misread, `cuts` a file that is
+//! cut off, and `erased` fetches the prefixes to skip.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
-//! misses nothing. It may write some records again, which is harmless.
+//! misses nothing. It may send some records again, which then find their own values.
 
 mod options;
+pub(crate) mod cuts;
+mod erased;
 mod json_head;
 mod redis_row;
 pub mod table;
@@ -28,8 +31,9 @@ mod dump_tests;
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use coracle_backup::erasures::Erased;
 use coracle_client::Keyspace;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -41,6 +45,7 @@ use crate::failure::Failure;
 use crate::output::{Output, count, count_of};
 use crate::state;
 
+pub(crate) use options::PATIENCE;
 pub use options::{ImportOptions, OnBad};
 pub use repeats::Repeats;
 
@@ -50,10 +55,6 @@ use record::Position;
 use source::{Source, open_source, records, skip_imported};
 use table::Layout;
 use writes::ImportRun;
-
-/// Time without any progress after which an import or export fails. Long enough for a failover or a
-/// rolling restart.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Saved progress of an import.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -74,6 +75,9 @@ pub struct ImportState {
     /// Records that had expired since they were exported.
     #[serde(default)]
     pub expired: u64,
+    /// Records skipped because their prefix is erased.
+    #[serde(default)]
+    pub erased: u64,
     /// Records written with an expiry.
     #[serde(default)]
     pub expiring: u64,
@@ -109,6 +113,7 @@ struct Summary<'a> {
     records: u64,
     skipped: u64,
     expired: u64,
+    erased: u64,
     expiring: u64,
     repeated: u64,
     #[serde(rename = "badFile", skip_serializing_if = "Option::is_none")]
@@ -129,9 +134,16 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         Some(_) => state::origin(&client, keyspace.name()).await?,
         None => String::new(),
     };
+    let erased = match import.accept.erased {
+        true => Erased::default(),
+        false => erased::fetch(&client, keyspace.name()).await?,
+    };
     let options = ImportOptions {
         format: import.format,
         table: import.table,
+        replace: import.replace,
+        accept: import.accept,
+        erased,
         file: import.file,
         resume: import.resume,
         origin,
@@ -143,17 +155,27 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
     let started = Instant::now();
     let state = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let ImportState { records, skipped, expired, expiring, repeats, .. } = state;
+    let ImportState { records, skipped, expired, erased, expiring, repeats, .. } = state;
     let (repeated, bad_file) = (repeats.records, state.bad_file.clone());
     let format = state.format_name();
-    let view = Summary { format, records, skipped, expired, expiring, repeated, bad_file, seconds };
+    let view = Summary {
+        format,
+        records,
+        skipped,
+        expired,
+        erased,
+        expiring,
+        repeated,
+        bad_file,
+        seconds,
+    };
     output.item("Import", &view, || describe(&state, keyspace.name()))?;
     verdict(&state)
 }
 
 /// Formats the result of an import.
 fn describe(state: &ImportState, keyspace: &str) -> String {
-    let ImportState { records, skipped, expired, earlier, repeats, .. } = *state;
+    let ImportState { records, skipped, expired, erased, earlier, repeats, .. } = *state;
     let repeated = format!(
         "{}{} of them with a repeated key (first on line {})",
         if repeats.is_partial { "at least " } else { "" },
@@ -166,16 +188,13 @@ fn describe(state: &ImportState, keyspace: &str) -> String {
         (repeats.records, repeated),
         (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
         (expired, format!("{} skipped", count_of(expired, "expired record"))),
+        (erased, format!("{} skipped (see --accept-erased)", count_of(erased, "erased record"))),
     ] {
         if number > 0 {
             text.push_str(&format!(", {what}"));
         }
     }
-    let format = match state.format_name() {
-        // A spreadsheet's file can look like an export, whose backslashes mean something else.
-        "tsv" => "tsv with escapes",
-        format => format,
-    };
+    let format = state.format_name();
     let expiring = count_of(state.expiring, "key");
     text.push_str(&format!("; read as {format}; {expiring} got an expiry"));
     if let Some(path) = &state.bad_file {
@@ -186,11 +205,11 @@ fn describe(state: &ImportState, keyspace: &str) -> String {
 
 /// Fails an import that found only bad records, which means that it misread the file.
 fn verdict(state: &ImportState) -> Result<(), Failure> {
-    if state.skipped == 0 || state.records + state.expired > 0 {
+    if state.skipped == 0 || state.records + state.expired + state.erased > 0 {
         return Ok(());
     }
     Err(Failure::failed(format!("every record of {} is bad", state.file))
-        .next("check --format and the columns; coracle import --help lists the formats"))
+        .next("see the reasons above; coracle import --help lists the formats and flags"))
 }
 
 /// Writes all records after the saved position. Returns when all are acknowledged.
@@ -231,24 +250,37 @@ pub async fn import_all(
     // Save after a failure too, so that acknowledged records are not written again.
     run.save()?;
     let state = result.map(|()| run.state)?;
-    if let Some(column) = &options.table.expires_column {
-        if state.records > state.earlier && state.expiring + state.expired == 0 {
-            output.note(&format!(
-                "warning: no record has a time in --expires-column {column}, so no key expires. If \
-                 the column is wrong, delete the keys before you import them again"
-            ));
-        } else if state.records == 0 && state.has_old_times && state.done {
-            let what =
-                format!("every time in --expires-column {column} has passed: nothing was imported");
-            return Err(Failure::failed(what).next("check that the column holds expiry times"));
-        } else if state.records == 0 && state.expired > 0 {
-            output.note(&format!(
-                "warning: every time in --expires-column {column} has passed, so nothing was \
-                 imported. Check that the column holds expiry times"
-            ));
-        }
-    }
+    check_expiry(options, &state, layout)?;
     Ok(state)
+}
+
+/// Fails an import whose `--expires-column` seems to be the wrong one.
+fn check_expiry(
+    options: &ImportOptions,
+    state: &ImportState,
+    layout: Layout,
+) -> Result<(), Failure> {
+    let Some(column) = options.table.expires_column.as_ref().filter(|_| state.done) else {
+        return Ok(());
+    };
+    let is_export = table::has_export_expiry(layout.format, &options.table);
+    if state.records == 0 && state.expired > 0 && (state.has_old_times || !is_export) {
+        let what =
+            format!("every time in --expires-column {column} has passed: nothing was imported");
+        return Err(Failure::failed(what).next("check that the column holds expiry times"));
+    }
+    let has_none = state.records > 0 && state.expiring + state.expired == 0;
+    if has_none && !is_export && !options.accept.no_expiry {
+        let what = format!(
+            "no record has a time in --expires-column {column}, so the keys were written without \
+             expiry"
+        );
+        return Err(Failure::failed(what).next(
+            "import again with the right column and --replace; if no key is to expire, pass \
+             --accept-no-expiry",
+        ));
+    }
+    Ok(())
 }
 
 /// Sets up the file for bad records, if requested. A resumed import appends to the same file.
@@ -325,21 +357,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::args::Table;
     use crate::failure::Exit;
 
     fn options(file: &str, resume: &Path) -> ImportOptions {
-        ImportOptions {
-            file: file.into(),
-            format: None,
-            table: Table::default(),
-            resume: Some(resume.to_owned()),
-            origin: String::new(),
-            on_bad: OnBad::Stop,
-            limit: None,
-            concurrency: 1,
-            patience: PATIENCE,
-        }
+        ImportOptions { resume: Some(resume.to_owned()), ..ImportOptions::of(file) }
     }
 
     #[test]
@@ -351,7 +372,7 @@ mod tests {
         };
         let (initial, _) = load_state("a.tsv", "default").unwrap();
         assert_eq!(initial.position, Position::default());
-        let position = Position { offset: 8, lines: 2, crc: 7 };
+        let position = Position { offset: 8, lines: 2, crc: 7, open_exports: 1 };
         state::save(&path, &ImportState { position, records: 2, ..initial }).unwrap();
         let (again, fresh) = load_state("a.tsv", "default").unwrap();
         assert_eq!((again.position, again.earlier), (position, 2));

@@ -19,6 +19,7 @@ use tokio::net::unix::pipe;
 
 use crate::failure::Failure;
 use crate::options::{ColorMode, Format, Global};
+use crate::quote::printable_json;
 
 pub use coracle_proto::units::{DAY_MS, bytes, count, duration, exact_duration, latency};
 pub use coracle_proto::utc::{date, timestamp};
@@ -295,21 +296,9 @@ fn is_dumb() -> bool {
 }
 
 fn json<T: Serialize + ?Sized>(item: &T) -> Result<String, Failure> {
-    let text = serde_json::to_string(item)
-        .map_err(|error| Failure::failed(format!("cannot write the result as JSON: {error}")))?;
-    // JSON allows the control characters U+0080 to U+009F in strings, but terminals obey them. In
-    // UTF-8 they all start with this byte.
-    if !text.as_bytes().contains(&0xc2) {
-        return Ok(text);
-    }
-    let mut escaped = String::with_capacity(text.len());
-    for char in text.chars() {
-        match char.is_control() {
-            true => escaped.push_str(&format!("\\u{:04x}", u32::from(char))),
-            false => escaped.push(char),
-        }
-    }
-    Ok(escaped)
+    serde_json::to_string(item)
+        .map(printable_json)
+        .map_err(|error| Failure::failed(format!("cannot write the result as JSON: {error}")))
 }
 
 fn checked(written: io::Result<()>) -> Result<(), Failure> {
@@ -325,6 +314,6 @@ mod tests {
 
     #[test]
     fn json_contains_no_control_characters() {
-        assert_eq!(json("\x1b\u{9b}§").unwrap(), r#""\u001b\u009b§""#);
+        assert_eq!(json("\x1b\u{9b}§\u{202e}").unwrap(), r#""\u001b\u009b§\u202e""#);
     }
 }

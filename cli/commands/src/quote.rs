@@ -5,13 +5,34 @@
 pub fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for char in text.chars() {
-        let sets_direction = matches!(char, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        match char.is_control() || sets_direction {
+        match controls_display(char) {
             true => out.extend(char.escape_unicode()),
             false => out.push(char),
         }
     }
     out
+}
+
+/// Like [`printable`], for one line of JSON, which allows such characters beyond ASCII in strings.
+pub(crate) fn printable_json(json: String) -> String {
+    if json.is_ascii() {
+        return json;
+    }
+    let mut out = String::with_capacity(json.len());
+    for char in json.chars() {
+        match controls_display(char) {
+            true => out.push_str(&format!("\\u{:04x}", u32::from(char))),
+            false => out.push(char),
+        }
+    }
+    out
+}
+
+/// Returns whether a character could control a terminal or reorder a line.
+pub(crate) fn controls_display(char: char) -> bool {
+    let is_mark = matches!(char, '\u{61c}' | '\u{200e}' | '\u{200f}');
+    let sets_direction = matches!(char, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    char.is_control() || is_mark || sets_direction
 }
 
 /// Formats printable text as one word of a shell command, in quotes if it needs them.

@@ -57,20 +57,33 @@ impl fmt::Display for Column {
     }
 }
 
+/// Meaning of a table's backslashes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub enum Escapes {
+    /// A backslash begins an escape, as in an export or in Cassandra's CSV
+    On,
+    /// A backslash is data, as in a spreadsheet or in the output of Kafka's console consumer
+    Off,
+}
+
 /// Mapping of table columns to records.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Args)]
 pub struct Table {
     /// Key column or JSON member, by name or number (default: key, or 1 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub key_column: Option<Column>,
-    /// Sort key of a DynamoDB table, appended to the key after a /
+    /// Sort key of a DynamoDB table, appended to the key after --sort-separator
     #[arg(long, value_name = "NAME")]
     pub sort_column: Option<String>,
+    /// Text between the partition key and the sort key (default: /)
+    #[arg(long, value_name = "TEXT", requires = "sort_column")]
+    pub sort_separator: Option<String>,
     /// Value column or JSON member (default: value, 2 for tsv, or the whole JSON object with
     /// --key-column)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub value_column: Option<Column>,
-    /// Column with the expiry time, in milliseconds since 1970 (seconds for dynamodb)
+    /// Column with the expiry time: 2026-12-24T14:03:10Z, or milliseconds since 1970 (seconds for
+    /// dynamodb)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub expires_column: Option<Column>,
     /// Skip the first row when columns are selected by number
@@ -79,6 +92,38 @@ pub struct Table {
     /// Column delimiter for csv (default: detected)
     #[arg(long, value_name = "CHARACTER", value_parser = parse_delimiter)]
     pub delimiter: Option<u8>,
+    /// Meaning of backslashes in tsv and csv (default: refuse a row that can be read both ways)
+    #[arg(long)]
+    pub escapes: Option<Escapes>,
+}
+
+/// The doubts and losses that do not stop an import.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Args)]
+pub struct Accept {
+    /// Import a file that lacks its end, or whose last row has no line end
+    #[arg(long = "accept-cut-off")]
+    pub cut_off: bool,
+    /// Import keys with a prefix that was erased, and do not ask the cluster for its erasures
+    #[arg(long = "accept-erased")]
+    pub erased: bool,
+    /// Import rows with more or fewer cells than the first
+    #[arg(long = "accept-uneven-rows")]
+    pub uneven_rows: bool,
+    /// Skip rows above the header that look like records
+    #[arg(long = "accept-titles")]
+    pub titles: bool,
+    /// Remove the spaces around fields if the header has them too
+    #[arg(long = "accept-trimming")]
+    pub trimming: bool,
+    /// Succeed although no record has a time in --expires-column
+    #[arg(long = "accept-no-expiry")]
+    pub no_expiry: bool,
+    /// Import etcd's keys that have a lease; they never expire
+    #[arg(long = "accept-leases")]
+    pub leases: bool,
+    /// Import Consul's keys that have flags, such as locks, without their flags and sessions
+    #[arg(long = "accept-flags")]
+    pub flags: bool,
 }
 
 fn parse_column(text: &str) -> Result<Column, String> {
@@ -112,10 +157,14 @@ pub struct Import {
     /// Keyspace (default: from the context, otherwise `default`)
     #[arg(short, long, value_name = "NAME")]
     pub keyspace: Option<String>,
+    /// Replace the values of keys that exist; of a key's records, the last wins
+    #[arg(long)]
+    pub replace: bool,
     /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE")]
     pub resume: Option<PathBuf>,
-    /// Skip malformed or rejected records, and save them to a file next to the input
+    /// Skip malformed or rejected records and those whose key has another value, and save them to
+    /// a file next to the input
     #[arg(long)]
     pub skip_bad: bool,
     /// Save skipped records to this file
@@ -129,6 +178,9 @@ pub struct Import {
     // of 16 shards, and the pipelines to three nodes.
     #[arg(long, value_name = "N", default_value_t = 4096, value_parser = clap::value_parser!(u16).range(1..=16384))]
     pub concurrency: u16,
+    /// The doubts and losses that do not stop the import.
+    #[command(flatten)]
+    pub accept: Accept,
 }
 
 /// See [`super::Command::Export`].

@@ -16,11 +16,10 @@ use coracle_proto::v1;
 use serde::Serialize;
 
 use crate::admin::progress::now_ms;
-use crate::args::{Addressing, ExportBackup, Global, RecordFormat};
+use crate::args::{Addressing, ExportBackup, Global};
 use crate::data::decode;
 use crate::export::{Sink, choose_format};
 use crate::failure::Failure;
-use crate::import::record;
 use crate::output::{Output, bytes, count, count_of};
 use crate::quote::printable;
 use crate::rings::Abroad;
@@ -51,7 +50,6 @@ struct Selection<'a> {
 /// An export's output.
 struct Writer<'a> {
     sink: Sink<'a>,
-    format: RecordFormat,
     summary: Summary,
 }
 
@@ -65,9 +63,9 @@ pub(super) async fn run(
     let addressing = Addressing { keyspace: None, encoding: args.encoding };
     let prefix = decode(&addressing, "--prefix", &args.prefix)?;
     // Created first, so that a pipe also learns of a base that cannot be opened.
-    let sink = Sink::create(&args.file, output)?;
+    let sink = Sink::create(&args.file, format, output)?;
     let is_stdout = sink.is_stdout();
-    let mut writer = Writer { sink, format, summary: Summary::default() };
+    let mut writer = Writer { sink, summary: Summary::default() };
     let backup = source::locate(&args.source.location).await?;
     let name = source::choose(&backup, &args.source, output)?;
     let base = source::accept(&backup, &name, backup.base(&name).await, &args.source)?;
@@ -167,15 +165,15 @@ impl Writer<'_> {
             self.summary.expired += 1;
             return Ok(());
         }
-        let text = record::write(self.format, &found.key, &found.value, expires_at_ms);
+        self.sink.record(&found.key, &found.value, expires_at_ms)?;
         self.summary.records += 1;
-        self.summary.bytes += text.len() as u64;
-        self.sink.write(&text)
+        self.summary.bytes = self.sink.bytes();
+        Ok(())
     }
 
     fn finish(mut self) -> Result<Summary, Failure> {
         self.sink.finish()?;
-        Ok(self.summary)
+        Ok(Summary { bytes: self.sink.bytes(), ..self.summary })
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, NodeId};
 
-use crate::args::{RecordFormat, Table};
+use crate::args::RecordFormat;
 use crate::failure::{Exit, Failure};
 use crate::import::{ImportOptions, OnBad, import_all};
 use crate::output::{Output, count, count_of, duration};
@@ -158,15 +158,15 @@ async fn import(
     let scratch = tempfile::tempdir_in(cluster.dir());
     let scratch = scratch.map_err(|error| Failure::io("write in", cluster.dir(), &error))?;
     let options = |limit: usize| ImportOptions {
-        file: dataset.file.clone(),
         format: Some(RecordFormat::Packages),
-        table: Table::default(),
+        // Several sources may list a package, and an earlier tour may have imported it.
+        replace: true,
         resume: Some(scratch.path().join("import.state")),
-        origin: String::new(),
         on_bad: OnBad::Skip,
         limit: Some(limit as u64),
         concurrency: 256,
         patience: PATIENCE,
+        ..ImportOptions::of(&dataset.file)
     };
     let (keyspace, started) = (writer.keyspace(KEYSPACE), Instant::now());
     import_all(&options(RECORDS_FIRST), &keyspace, output).await?;

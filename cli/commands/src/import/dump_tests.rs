@@ -1,12 +1,13 @@
 //! Tests importing the dumps of other stores, from the file to the keys of a fake cluster.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use coracle_client::testing::FakeCluster;
 use futures_util::TryStreamExt;
 
 use super::*;
-use crate::args::{Column, RecordFormat, Table};
+use crate::args::{Column, RecordFormat};
 use crate::encoding::escape;
 use crate::failure::Exit;
 
@@ -55,17 +56,8 @@ struct Testbed {
 impl Testbed {
     async fn new() -> Testbed {
         let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
-        let options = ImportOptions {
-            file: dir.path().join("dump"),
-            format: None,
-            table: Table::default(),
-            resume: None,
-            origin: String::new(),
-            on_bad: OnBad::Stop,
-            limit: None,
-            concurrency: 4,
-            patience: PATIENCE,
-        };
+        let options =
+            ImportOptions { concurrency: 4, ..ImportOptions::of(dir.path().join("dump")) };
         let keyspace = cluster.client().await.keyspace("default");
         // The response carries the fake cluster's time.
         keyspace.get("a").await.unwrap();
@@ -104,15 +96,121 @@ async fn dumps_of_etcd_and_consul_are_read_as_they_are() {
         (CONSUL.to_owned(), consul),
         (format!("\u{feff}{}", CONSUL.replace('\n', "\r\n")), consul),
     ] {
-        let bench = Testbed::new().await;
+        let mut bench = Testbed::new().await;
+        let flag = if expected == etcd { "--accept-leases" } else { "--accept-flags" };
+        let what = bench.import(&text).await.unwrap_err().what;
+        assert!(what.contains(flag), "{what}");
+        assert_eq!(bench.keys().await, expected[..1], "{text}");
+        let accept = &mut bench.options.accept;
+        (accept.leases, accept.flags) = (expected == etcd, expected == consul);
         bench.import(&text).await.expect(&text);
         assert_eq!(bench.keys().await, expected, "{text}");
     }
 }
 
 #[tokio::test]
+async fn a_value_is_replaced_only_on_request() {
+    let mut bench = Testbed::new().await;
+    (bench.options.resume, bench.options.limit) = (Some(bench.dir.path().join("state")), Some(1));
+    let text = "a\t1\nb\t1\nc\t1\nc\t1\nd\t1\n";
+    bench.import(text).await.unwrap();
+    // The interrupted run has written `b`, and an application `d`.
+    bench.keyspace.put("b", "1").await.unwrap();
+    bench.keyspace.put("d", "newer").await.unwrap();
+    bench.options.limit = None;
+    let failure = bench.import(text).await.unwrap_err();
+    assert!(failure.what.contains("dump:5") && failure.exit == Exit::Precondition, "{failure:?}");
+    bench.options.on_bad = OnBad::Keep(None);
+    let state = bench.import(text).await.unwrap();
+    assert_eq!((state.records, state.skipped), (4, 1));
+    assert_eq!(bench.keys().await, ["a=1", "b=1", "c=1", "d=newer"]);
+    (bench.options.resume, bench.options.replace) = (None, true);
+    bench.import(&std::fs::read_to_string(state.bad_file.unwrap()).unwrap()).await.unwrap();
+    assert_eq!(bench.keys().await, ["a=1", "b=1", "c=1", "d=1"]);
+}
+
+#[tokio::test]
+async fn nothing_of_a_cut_export_is_written() {
+    let line = record::write(RecordFormat::Ndjson, b"a", b"1", None);
+    let first = line.replace('\n', &format!("{}\n", cuts::FIRST_MARK));
+    for text in ["a\t1\nb\t22", &first, &format!("{line}{}\n", cuts::INCOMPLETE)] {
+        let mut bench = Testbed::new().await;
+        bench.options.on_bad = OnBad::Skip;
+        let what = bench.import(text).await.expect_err(text).what;
+        assert!(what.contains("--accept-cut-off"), "{what}");
+        assert_eq!(bench.keys().await, [""; 0]);
+        bench.options.accept.cut_off = true;
+        assert_eq!(bench.import(text).await.unwrap().skipped, 0);
+        assert_eq!(bench.keys().await[0], "a=1");
+    }
+}
+
+#[tokio::test]
+async fn a_record_above_the_header_is_skipped_only_on_request() {
+    let mut bench = Testbed::new().await;
+    let text = "a,1\nkey,value\nb,2\n";
+    assert!(bench.import(text).await.unwrap_err().what.contains("--accept-titles"));
+    bench.import("Title,\nkey,value\nc,3\n").await.unwrap();
+    bench.options.accept.titles = true;
+    bench.import(text).await.unwrap();
+    assert_eq!(bench.keys().await, ["b=2", "c=3"]);
+}
+
+#[tokio::test]
+async fn different_items_never_share_a_key() {
+    let mut bench = Testbed::new().await;
+    let item =
+        |pk, sk| format!("{{\"Item\":{{\"pk\":{{\"S\":\"{pk}\"}},\"sk\":{{\"S\":\"{sk}\"}}}}}}\n");
+    (bench.options.table.key_column, bench.options.replace) = (column("pk"), true);
+    let what = bench.import(&(item("a", "1") + &item("a", "2"))).await.unwrap_err().what;
+    assert!(what.contains("dump:2") && what.contains("--sort-column"), "{what}");
+    bench.options.table.sort_column = Some("sk".to_owned());
+    let items = item("a/b", "c") + &item("a", "b/c");
+    let what = bench.import(&items).await.unwrap_err().what;
+    assert!(what.contains("dump:2") && what.contains("--sort-separator"), "{what}");
+    bench.options.table.sort_separator = Some("#".to_owned());
+    bench.import(&items).await.unwrap();
+    for key in ["a/b#c", "a#b/c"] {
+        assert!(bench.keyspace.get(key).await.unwrap().is_some(), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn the_dates_and_uuids_of_mongoexport_are_read() {
+    let mut bench = Testbed::new().await;
+    let table = &mut bench.options.table;
+    (table.key_column, table.expires_column) = (column("_id"), column("end"));
+    let end_ms = bench.cluster.now_ms() + 3_600_000;
+    let id = r#"{"$binary":{"base64":"OyQRAeK7QlWMr0E2xWapYg==","subType":"04"}}"#;
+    let date = coracle_proto::utc::rfc3339(end_ms);
+    let line = format!(r#"{{"_id":{id},"end":{{"$date":"{date}"}}}}"#);
+    bench.import(&line).await.unwrap();
+    let entry = bench.keyspace.get("3b241101-e2bb-4255-8caf-4136c566a962").await.unwrap().unwrap();
+    assert!(entry.expires_at_ms.unwrap().abs_diff(end_ms) < 60_000);
+    for (from, to, why) in [(r#":"04""#, r#":"03""#, "subtype 04"), ("Z\"", "\"", "with a zone")] {
+        let what = bench.import(&line.replace(from, to)).await.unwrap_err().what;
+        assert!(what.contains(why), "{what}");
+    }
+    let parsed = record::Lifetime::parse(b"2030-01-01 01:00:00+01:00");
+    assert_eq!(parsed, Ok(record::Lifetime::UntilMs(1_893_456_000_000)));
+}
+
+#[tokio::test]
+async fn a_dump_of_redis_may_begin_with_keys_of_other_types() {
+    let mut bench = Testbed::new().await;
+    bench.options.on_bad = OnBad::Skip;
+    let text = "ERROR,\"WRONGTYPE\"\n".repeat(25) + "\"a\",\"Zo\\xc3\\xab\",-1\n";
+    assert_eq!(bench.import(&text).await.unwrap().skipped, 25);
+    let table = &mut bench.options.table;
+    (table.key_column, table.value_column) = (Some(Column::Number(1)), Some(Column::Number(2)));
+    assert!(bench.import(&text).await.unwrap_err().what.contains("--format redis"));
+    assert_eq!(bench.keys().await, ["a=Zoë"]);
+}
+
+#[tokio::test]
 async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
     let mut bench = Testbed::new().await;
+    bench.options.replace = true;
     (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 4_096);
     let text: String = (0..6_000).map(|line| format!("{:04}\t{line}\n", line % 3_000)).collect();
     let state = bench.import(&text).await.unwrap();
@@ -124,6 +222,7 @@ async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
 #[tokio::test]
 async fn a_repeated_key_does_not_end_a_batch() {
     let mut bench = Testbed::new().await;
+    bench.options.replace = true;
     (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 4_096);
     let text: String = (0..3_000).map(|line| format!("{:04}\t{}\n", line / 3, line % 3)).collect();
     assert_eq!(bench.import(&text).await.unwrap().records, 3_000);
@@ -227,8 +326,8 @@ async fn a_column_of_past_times_is_doubted() {
     bench.options.table.expires_column = column("created");
     let now_ms = bench.cluster.now_ms();
     let (recent, old) = (now_ms - 86_400_000, now_ms - 35 * 86_400_000);
-    bench.import(&format!("key,value,created\na,1,{recent}\n")).await.unwrap();
-    assert!(bench.notes().contains("--expires-column created has passed"), "{}", bench.notes());
+    let what = bench.import(&format!("key,value,created\na,1,{recent}\n")).await.unwrap_err().what;
+    assert!(what.contains("--expires-column created has passed"), "{what}");
     for text in [
         format!("key,value,created\na,1,{old}\nb,1,\n"),
         format!("key\tvalue\tcreated\na\t1\t{old}\nb\t1\t\n"),
@@ -248,6 +347,7 @@ async fn a_column_of_past_times_is_doubted() {
 #[tokio::test]
 async fn a_dump_resumes_within_its_line() {
     let mut bench = Testbed::new().await;
+    bench.options.accept.leases = true;
     bench.options.resume = Some(bench.dir.path().join("state"));
     for (limit, earlier, records) in [(Some(1), 0, 1), (None, 1, 2), (None, 2, 2)] {
         bench.options.limit = limit;
@@ -271,6 +371,7 @@ async fn an_incomplete_dump_fails() {
 #[tokio::test]
 async fn bad_records_of_a_dump_can_be_corrected_and_imported() {
     let mut bench = Testbed::new().await;
+    bench.options.accept.flags = true;
     bench.options.on_bad = OnBad::Keep(None);
     let state = bench.import(&CONSUL.replace("Wm/Dqw==", "!")).await.unwrap();
     assert_eq!((state.records, state.skipped), (1, 1));
@@ -282,10 +383,12 @@ async fn bad_records_of_a_dump_can_be_corrected_and_imported() {
 #[tokio::test]
 async fn dynamodb_items_keep_their_digits() {
     let mut bench = Testbed::new().await;
+    bench.options.replace = true;
     let failure = bench.import(DYNAMODB).await.unwrap_err();
     assert!(failure.what.contains("--key-column") && failure.what.contains("at, data, id"));
     bench.options.table.key_column = column("id");
     bench.options.table.expires_column = column("ttl");
+    bench.options.accept.no_expiry = true;
     bench.import(DYNAMODB).await.unwrap();
     let item = concat!(
         r#"{"at":7,"data":"/wA=","id":"a","more":{"l":[null,false,["\""]],"#,
@@ -304,7 +407,7 @@ async fn dynamodb_items_keep_their_digits() {
 }
 
 #[tokio::test]
-async fn a_wrong_name_of_the_time_to_live_is_refused_or_warned_of() {
+async fn a_wrong_name_of_the_time_to_live_is_refused() {
     let mut bench = Testbed::new().await;
     let seconds = bench.cluster.now_ms() / 1_000 + 3_600;
     let item = DYNAMODB.replace("\"0\"", &format!("\"{seconds}\""));
@@ -312,9 +415,10 @@ async fn a_wrong_name_of_the_time_to_live_is_refused_or_warned_of() {
     bench.options.table.expires_column = column("TTL");
     assert!(bench.import(&item).await.unwrap_err().what.contains("has ttl, not TTL"));
     bench.options.table.expires_column = column("expires");
-    assert_eq!(bench.import(&item).await.unwrap().expiring, 0);
-    assert!(bench.notes().contains("--expires-column expires"), "{}", bench.notes());
+    assert!(bench.import(&item).await.unwrap_err().what.contains("--expires-column expires"));
     bench.options.table.expires_column = column("ttl");
+    assert!(bench.import(&item).await.unwrap_err().what.contains("another value or expiry"));
+    bench.options.replace = true;
     let result = describe(&bench.import(&item).await.unwrap(), "k");
     assert_eq!(result, "1 record in keyspace k; read as dynamodb; 1 key got an expiry");
     assert_eq!(bench.notes(), "");
@@ -332,6 +436,7 @@ async fn items_with_odd_times_can_be_kept_as_the_error_says() {
         assert!(what.contains("dump:3") && what.contains("without --expires-column"), "{what}");
         assert_eq!(what.contains("is in milliseconds"), is_ms, "{what}");
         bench.options.on_bad = OnBad::Keep(None);
+        bench.options.accept.no_expiry = true;
         let saved = bench.import(&scan).await.unwrap().bad_file.unwrap();
         bench.options.table.expires_column = None;
         bench.import(&std::fs::read_to_string(saved).unwrap()).await.unwrap();
@@ -375,6 +480,7 @@ async fn an_empty_part_of_an_export_has_no_records() {
 #[tokio::test]
 async fn members_of_json_lines_keep_their_text() {
     let mut bench = Testbed::new().await;
+    bench.options.replace = true;
     let line =
         r#"{"id": 12345678901234567890123, "n\u0061me": "Zo\u00eb\n", "z": {"b":1.10,"a":"},"}}"#;
     bench.options.table.key_column = column("id");
@@ -449,16 +555,23 @@ async fn redis_rows_are_unescaped_and_their_expiry_is_not_guessed() {
         r#""gone",NULL,-2"#,
         r#""ttl","1",3600"#,
     ];
-    let state = bench.import(&rows.join("\n")).await.unwrap();
+    let state = bench.import(&(rows.join("\n") + "\n")).await.unwrap();
     assert_eq!((state.records, state.expired, state.skipped), (2, 1, 2));
     assert_eq!(bench.keys().await, [r#"a=Zoë, "Z"\\a\x07\n"#, "b=1"]);
     assert!(bench.keyspace.get("b").await.unwrap().unwrap().expires_at_ms.is_some());
+    let cut = format!("{later}\n\"c\",\"1\"");
+    assert!(bench.import(&cut).await.unwrap_err().what.contains("cut off"));
 }
 
 #[tokio::test]
 async fn repeated_keys_are_counted_and_only_bad_records_are_a_failure() {
     let mut bench = Testbed::new().await;
-    let state = bench.import("key,value\n1.2E+15,a\nb,b\n1.2E+15,c\n1.2E+15,d\n").await.unwrap();
+    let rows = "key,value\n1.2E+15,a\nb,b\n1.2E+15,c\n1.2E+15,d\n";
+    let what = bench.import(rows).await.unwrap_err().what;
+    assert!(what.contains("dump:4") && what.contains("an earlier record"), "{what}");
+    assert_eq!(bench.keys().await, ["1.2E+15=a", "b=b"]);
+    bench.options.replace = true;
+    let state = bench.import(rows).await.unwrap();
     let text = "4 records in keyspace k, 2 of them with a repeated key (first on line 4); \
         read as csv; 0 keys got an expiry";
     assert_eq!((describe(&state, "k").as_str(), verdict(&state)), (text, Ok(())));

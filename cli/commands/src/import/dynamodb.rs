@@ -10,19 +10,25 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::args::{Column, Encoding, Table};
-use crate::encoding::decode;
+use crate::encoding::{decode, escape};
 
 use super::record::{Lifetime, Record};
+use super::repeats::SeenItems;
 use super::{json_head, members};
 
+/// Default text between the partition key and the sort key.
+const SEPARATOR: &str = "/";
+
 /// The attributes that make a record.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Attributes {
     key: String,
     sort: Option<String>,
+    separator: String,
     /// `None` stores the whole item.
     value: Option<String>,
     expires: Option<String>,
+    seen: SeenItems,
 }
 
 type Item = BTreeMap<String, Attribute>;
@@ -34,7 +40,7 @@ struct Line {
 }
 
 /// A value with its type. Numbers are text, because they have up to 38 digits. Bytes are base64.
-#[derive(Deserialize)]
+#[derive(Deserialize, Hash)]
 enum Attribute {
     S(String),
     N(String),
@@ -42,7 +48,7 @@ enum Attribute {
     #[serde(rename = "BOOL")]
     Bool(bool),
     #[serde(rename = "NULL")]
-    Null(serde::de::IgnoredAny),
+    Null(Option<bool>),
     M(Item),
     L(Vec<Attribute>),
     #[serde(rename = "SS", alias = "BS")]
@@ -69,31 +75,37 @@ impl Attributes {
             )
         })?;
         let (value, expires) = (name(&table.value_column), name(&table.expires_column));
-        Ok(Attributes { key, sort: table.sort_column.clone(), value, expires })
+        let separator = table.sort_separator.as_deref().unwrap_or(SEPARATOR).to_owned();
+        let (sort, seen) = (table.sort_column.clone(), SeenItems::default());
+        Ok(Attributes { key, sort, separator, value, expires, seen })
     }
 
     /// Returns a description that must match when an import resumes.
     pub(super) fn name(&self) -> String {
         let others =
             [&self.sort, &self.value, &self.expires].map(|it| it.as_deref().unwrap_or("-"));
-        format!("dynamodb (attributes {}, {})", self.key, others.join(", "))
+        let name = format!("dynamodb (attributes {}, {})", self.key, others.join(", "));
+        match self.separator.as_str() {
+            SEPARATOR => name,
+            separator => format!("{name} joined by {separator:?}"),
+        }
     }
 
     /// Parses one line of an export.
-    pub(super) fn parse(&self, line: &[u8]) -> Result<Record, String> {
+    pub(super) fn parse(&mut self, line: &[u8]) -> Result<Record, String> {
         let Line { item } = serde_json::from_slice(line)
             .map_err(|error| format!("not an item of a full export in DynamoDB JSON: {error}"))?;
         self.record(&item)
     }
 
     /// Parses one item of a scan.
-    pub(super) fn parse_item(&self, text: &[u8]) -> Result<Record, String> {
+    pub(super) fn parse_item(&mut self, text: &[u8]) -> Result<Record, String> {
         let item = serde_json::from_slice(text)
             .map_err(|error| format!("not an item in DynamoDB JSON: {error}"))?;
         self.record(&item)
     }
 
-    fn record(&self, item: &Item) -> Result<Record, String> {
+    fn record(&mut self, item: &Item) -> Result<Record, String> {
         let names = || item.keys().map(String::as_str);
         let bytes = |name: &String| match item.get(name) {
             None => {
@@ -105,7 +117,7 @@ impl Attributes {
         };
         let mut key = bytes(&self.key)?;
         if let Some(sort) = &self.sort {
-            key.push(b'/');
+            key.extend(self.separator.bytes());
             key.extend(bytes(sort)?);
         }
         let value = match &self.value {
@@ -118,6 +130,13 @@ impl Attributes {
             // DynamoDB ignores a time of another type too.
             _ => Lifetime::Forever,
         };
+        if self.seen.collides(&key, item) {
+            let advice = match self.sort {
+                Some(_) => "pass a --sort-separator that no partition key contains",
+                None => "name the table's sort key with --sort-column",
+            };
+            return Err(format!("another item has the key \"{}\" too: {advice}", escape(&key)));
+        }
         Ok(Record { key: Bytes::from(key), value: Bytes::from(value), lifetime })
     }
 }

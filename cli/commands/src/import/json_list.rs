@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::args::{Encoding, RecordFormat};
-use crate::encoding::decode;
+use crate::args::{Accept, Encoding, RecordFormat};
+use crate::encoding::{decode, escape};
 
 use super::dynamodb::Attributes;
 use super::json_head::{self, Nesting};
@@ -30,7 +30,7 @@ pub(super) struct JsonList<R> {
     is_in_list: bool,
     /// Whether the store said that it has more keys than the last list.
     has_more: bool,
-    has_warned: bool,
+    accept: Accept,
 }
 
 /// A key in either dump, or etcd's answer if it found none.
@@ -55,8 +55,8 @@ impl<R: BufRead> JsonList<R> {
         position: Position,
     ) -> JsonList<R> {
         let (format, is_in_list) = (layout.format, layout.is_list && position.offset > 0);
-        let (has_more, has_warned) = (false, false);
-        JsonList { reader, format, attributes, position, is_in_list, has_more, has_warned }
+        let (has_more, accept) = (false, layout.accept);
+        JsonList { reader, format, attributes, position, is_in_list, has_more, accept }
     }
 
     fn next_record(&mut self) -> io::Result<Option<Parsed>> {
@@ -141,21 +141,19 @@ impl<R: BufRead> JsonList<R> {
             return next.map(|_| None).ok_or_else(cut_off);
         }
         let end = self.position;
-        let parsed = |record, warning| Ok(Some(Parsed { line, start, end, record, warning }));
+        let parsed = |record| Ok(Some(Parsed { line, start, end, record, warning: None }));
         if text.len() > RECORD_BYTES_MAX {
-            return parsed(Err(too_long()), None);
+            return parsed(Err(too_long()));
         }
-        if let Some(attributes) = &self.attributes {
-            return parsed(attributes.parse_item(&text), None);
+        if let Some(attributes) = &mut self.attributes {
+            return parsed(attributes.parse_item(&text));
         }
         let pair = serde_json::from_slice::<Pair>(&text).map_err(|why| format!("not a key: {why}"));
         if pair.as_ref().is_ok_and(|pair| pair.header.is_some() && pair.key.is_none()) {
             self.has_more = false;
             return Ok(None);
         }
-        let warning = pair.as_ref().ok().and_then(Pair::warning).filter(|_| !self.has_warned);
-        self.has_warned |= warning.is_some();
-        parsed(pair.and_then(|pair| pair.into_record(self.format)), warning)
+        parsed(pair.and_then(|pair| pair.into_record(self.format, self.accept)))
     }
 
     fn skip_byte(&mut self) -> io::Result<()> {
@@ -188,16 +186,7 @@ impl<R: BufRead> Iterator for JsonList<R> {
 }
 
 impl Pair {
-    fn warning(&self) -> Option<String> {
-        let what = match (self.lease, self.flags) {
-            (0, 0) => return None,
-            (0, _) => "flags are not imported; Consul's locks have them",
-            _ => "keys with a lease are imported without expiry, because the dump lacks its time",
-        };
-        Some(format!("{what}. To leave such keys out, see docs/migrating.md"))
-    }
-
-    fn into_record(self, format: RecordFormat) -> Result<Record, String> {
+    fn into_record(self, format: RecordFormat, accept: Accept) -> Result<Record, String> {
         // The decoder's own message would quote the whole value.
         let base64 = |name: &str, text: &str| {
             decode(Encoding::Base64, text).map_err(|_| format!("the {name} is not base64"))
@@ -205,6 +194,20 @@ impl Pair {
         let key = self.key.ok_or("the record has no key")?;
         let key =
             if format == RecordFormat::Etcd { base64("key", &key)? } else { key.into_bytes() };
+        if self.lease != 0 && !accept.leases {
+            return Err(format!(
+                "the key \"{}\" has a lease, whose end the dump lacks: to import it without \
+                 expiry, pass --accept-leases",
+                escape(&key)
+            ));
+        }
+        if self.flags != 0 && !accept.flags {
+            return Err(format!(
+                "the key \"{}\" has flags, as Consul's locks do: to import it without its flags \
+                 and its session, pass --accept-flags",
+                escape(&key)
+            ));
+        }
         let value = base64("value", &self.value.unwrap_or_default())?;
         Ok(Record { key: Bytes::from(key), value: Bytes::from(value), lifetime: Lifetime::Forever })
     }

@@ -1,9 +1,11 @@
 //! Parses JSON lines whose key, value and expiry time are in the members that flags name.
 
 use bytes::Bytes;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::args::{Column, Table};
+use crate::args::{Column, Encoding, Table};
+use crate::encoding::{decode, hex};
 
 use super::json_head;
 use super::record::{Lifetime, Record, parse_json};
@@ -14,6 +16,18 @@ const NAMES_MAX: usize = 12;
 /// The types of Extended JSON whose content is the value's usual text.
 const MONGODB_TYPES: &[&str] =
     &["$oid", "$uuid", "$date", "$numberInt", "$numberLong", "$numberDouble", "$numberDecimal"];
+
+/// The subtype of binary data that marks a UUID. That of the legacy UUID, 03, has no common byte
+/// order.
+const MONGODB_UUID: &str = "04";
+
+/// Binary data in Extended JSON.
+#[derive(Deserialize)]
+#[serde(rename_all_fields = "camelCase")]
+enum Binary {
+    #[serde(rename = "$binary")]
+    Data { base64: String, sub_type: String },
+}
 
 /// The members that make a record.
 #[derive(Clone, Debug)]
@@ -59,16 +73,22 @@ impl Members {
                 .ok_or_else(|| format!("the object has no member {name}, only: {}", list(names())))
         };
         let key = unwrapped(require(&self.key)?);
-        if !matches!(key.first(), Some(b'"' | b'-' | b'0'..=b'9')) {
-            return Err(format!("the key in {} must be a string or a number", self.key));
-        }
+        let key = match key.first() {
+            Some(b'"' | b'-' | b'0'..=b'9') => bytes(key)?,
+            _ => uuid(key).ok_or_else(|| {
+                format!(
+                    "the key in {} must be a string or a number, or a UUID of subtype 04",
+                    self.key
+                )
+            })?,
+        };
         let value = self.value.as_deref().map_or(Ok(line.trim_ascii()), require)?;
         let lifetime = match self.expires.as_deref().map(find).transpose()?.flatten().map(unwrapped)
         {
             None | Some(b"null") => Lifetime::Forever,
             Some(text) => Lifetime::parse(&bytes(text)?)?,
         };
-        Ok(Record { key: bytes(key)?, value: bytes(value)?, lifetime })
+        Ok(Record { key, value: bytes(value)?, lifetime })
     }
 }
 
@@ -82,6 +102,14 @@ fn unwrapped(mut text: &[u8]) -> &[u8] {
         text = content;
     }
     text
+}
+
+/// Returns the usual text of a UUID that Extended JSON holds as binary data.
+fn uuid(text: &[u8]) -> Option<Bytes> {
+    let Binary::Data { base64, sub_type } = serde_json::from_slice(text).ok()?;
+    let bytes: [u8; 16] = decode(Encoding::Base64, &base64).ok()?.try_into().ok()?;
+    let groups = [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| hex(&bytes[group]));
+    (sub_type == MONGODB_UUID).then(|| groups.join("-").into())
 }
 
 /// Returns the content of a JSON string, or the text of any other JSON value.

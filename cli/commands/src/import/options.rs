@@ -3,7 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::args::{RecordFormat, Table};
+use coracle_backup::erasures::Erased;
+
+use crate::args::{Accept, RecordFormat, Table};
+
+/// Time without any progress after which an import or export fails. Long enough for a failover or a
+/// rolling restart.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Options of an import.
 #[derive(Clone, Debug)]
@@ -14,6 +20,12 @@ pub struct ImportOptions {
     pub format: Option<RecordFormat>,
     /// The table columns to read.
     pub table: Table,
+    /// Whether a record replaces another value of its key.
+    pub replace: bool,
+    /// The doubts and losses that do not stop the import.
+    pub accept: Accept,
+    /// The prefixes whose records are skipped.
+    pub erased: Erased,
     /// The state file for resuming.
     pub resume: Option<PathBuf>,
     /// Identity of the keyspace, for the state file. See [`crate::state::origin`].
@@ -26,6 +38,26 @@ pub struct ImportOptions {
     pub concurrency: usize,
     /// Time without any acknowledgement after which the import fails.
     pub patience: Duration,
+}
+
+impl ImportOptions {
+    /// Returns the defaults for a file, with one record in flight.
+    pub fn of(file: impl Into<PathBuf>) -> ImportOptions {
+        ImportOptions {
+            file: file.into(),
+            format: None,
+            table: Table::default(),
+            replace: false,
+            accept: Accept::default(),
+            erased: Erased::default(),
+            resume: None,
+            origin: String::new(),
+            on_bad: OnBad::Stop,
+            limit: None,
+            concurrency: 1,
+            patience: PATIENCE,
+        }
+    }
 }
 
 /// Handling of a bad record.

@@ -8,10 +8,14 @@ use coracle_proto::limits::TTL_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::error::Category;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::args::RecordFormat;
-use crate::encoding::{Text, escape, unescape};
+use crate::encoding::{Text, escape, escape_cell, unescape};
+use crate::quote::printable_json;
 
+use super::cuts;
 use super::row_checks::{self, Subject};
 use super::table::{BYTE_ORDER_MARK, Layout, Row};
 
@@ -53,15 +57,23 @@ pub enum Lifetime {
 }
 
 impl Lifetime {
-    /// Parses a field with milliseconds since 1970, which is empty for no expiry.
+    /// Parses a field with milliseconds since 1970 or RFC 3339. An empty one means no expiry.
     pub(super) fn parse(text: &[u8]) -> Result<Lifetime, String> {
         let text = text.trim_ascii();
         if text.is_empty() {
             return Ok(Lifetime::Forever);
         }
-        let ms = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-        ms.map(Lifetime::UntilMs)
-            .ok_or_else(|| format!("{:?} is not a time in milliseconds since 1970", escape(text)))
+        let text = escape(text);
+        let date_ms = || {
+            let time = OffsetDateTime::parse(&text, &Rfc3339).ok()?;
+            u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
+        };
+        text.parse().ok().or_else(date_ms).map(Lifetime::UntilMs).ok_or_else(|| {
+            format!(
+                "{text:?} is not a time: write a date with a zone, as in 2026-12-24T14:03:10Z, or \
+                 milliseconds since 1970"
+            )
+        })
     }
 
     /// Returns whether the expiry time is older than `EXPIRED_MS_MAX`.
@@ -108,7 +120,7 @@ pub struct Parsed {
     pub end: Position,
     /// The record, or the parse error.
     pub record: Result<Record, String>,
-    /// A warning about ambiguous content. Only the first record of its kind has it.
+    /// A warning about content that is imported as it is. Only the first record of its kind has it.
     pub warning: Option<String>,
 }
 
@@ -122,6 +134,9 @@ pub struct Position {
     /// CRC-32 of the preceding bytes. A resumed import uses it to detect a changed file.
     #[serde(default)]
     pub crc: u32,
+    /// Exports that have begun before it, less those that have ended.
+    #[serde(default)]
+    pub open_exports: i64,
 }
 
 impl Position {
@@ -135,7 +150,7 @@ impl Position {
 }
 
 /// A parser for a format with one record per line.
-type LineParser = Box<dyn Fn(&[u8]) -> Result<Record, String> + Send>;
+type LineParser = Box<dyn FnMut(&[u8]) -> Result<Record, String> + Send>;
 
 /// An iterator over a file's records. Skips empty lines.
 pub struct Records<R> {
@@ -184,12 +199,18 @@ impl<R: BufRead> Records<R> {
     /// Parses each line with `parse` instead of as `ndjson`.
     pub(super) fn parsed_by(
         self,
-        parse: impl Fn(&[u8]) -> Result<Record, String> + Send + 'static,
+        parse: impl FnMut(&[u8]) -> Result<Record, String> + Send + 'static,
     ) -> Records<R> {
         Records { parse_line: Box::new(parse), ..self }
     }
 
-    /// Reads the next line into the buffer.
+    /// Reads to the end without parsing, and fails if the input is cut off.
+    pub(super) fn check_whole(mut self) -> io::Result<()> {
+        while !matches!(self.read_line()?, Line::End) {}
+        Ok(())
+    }
+
+    /// Reads the next line into the buffer. Fails where the input shows that it is cut off.
     fn read_line(&mut self) -> io::Result<Line> {
         self.line.clear();
         let mut has_input = false;
@@ -226,12 +247,22 @@ impl<R: BufRead> Records<R> {
                 break;
             }
         }
+        let Layout { format, accept, .. } = self.layout;
         if !has_input {
+            if !accept.cut_off {
+                cuts::check_end(self.position.open_exports)?;
+            }
             return Ok(Line::End);
         }
         self.position.lines += 1;
         if is_first && self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
+        }
+        self.position.open_exports += cuts::exports_begun(format, &self.line);
+        if !accept.cut_off {
+            cuts::check_line(format, &self.line, self.has_line_end)?;
+        } else if self.line == cuts::INCOMPLETE.as_bytes() {
+            self.line.clear();
         }
         Ok(if too_long { Line::TooLong } else { Line::Complete })
     }
@@ -252,14 +283,14 @@ impl<R: BufRead> Records<R> {
     fn next_row(&mut self) -> io::Result<Option<Parsed>> {
         loop {
             let (line, start) = (self.position.lines + 1, self.position.offset);
-            let mut row = Row::new(self.layout.delimiter, self.layout.format == RecordFormat::Csv);
+            let mut row = Row::new(self.layout.delimiter, self.layout.quoting());
             let mut warning = None;
             let record = match self.read_line()? {
                 Line::End => return Ok(None),
                 Line::TooLong => Err(too_long()),
                 Line::Complete if line <= self.layout.lines_before => continue,
                 Line::Complete if !row.parse_line(&self.line) && !self.read_rest(&mut row)? => {
-                    Err("unterminated quote in a field".to_owned())
+                    Err(row_checks::bad_quotes("unterminated quote in a field", &self.layout, &row))
                 }
                 Line::Complete => {
                     if self.layout.is_padded {
@@ -470,15 +501,14 @@ fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
             };
             format!("no {name}: {row}")
         })?;
-        if layout.format == RecordFormat::Tsv {
-            return unescape(field).map(Bytes::from).map_err(|error| {
-                format!("{name}: {error}; --format csv reads backslashes literally")
-            });
+        if layout.format == RecordFormat::Csv && std::str::from_utf8(field).is_err() {
+            return Err(format!("the {name} is not UTF-8: save the file as CSV UTF-8"));
         }
-        match std::str::from_utf8(field) {
-            Ok(text) => Ok(Bytes::copy_from_slice(text.as_bytes())),
-            Err(_) => Err(format!("the {name} is not UTF-8: save the file as CSV UTF-8")),
+        if !layout.has_escapes() {
+            return Ok(Bytes::copy_from_slice(field));
         }
+        let bytes = unescape(field).map(Bytes::from);
+        bytes.map_err(|error| format!("{name}: {error}; --escapes off keeps backslashes"))
     };
     let expires = expires.and_then(|at| fields.get(at));
     let lifetime = expires.map_or(Ok(Lifetime::Forever), |text| Lifetime::parse(text))?;
@@ -494,7 +524,12 @@ fn parse_package(text: Vec<u8>) -> Result<Record, String> {
         });
         let value = line.filter(|value| !value.is_empty());
         let value = value.and_then(|value| std::str::from_utf8(value).ok());
-        value.map(str::to_owned).ok_or_else(|| format!("the record has no field {name}"))
+        match value {
+            None => Err(format!("the record has no field {name}")),
+            // Two packages could get one key.
+            Some(value) if value.contains('/') => Err(format!("the field {name} has a /")),
+            Some(value) => Ok(value.to_owned()),
+        }
     };
     let key = format!("{}/{}/{}", field("Package")?, field("Version")?, field("Architecture")?);
     Ok(Record { key: Bytes::from(key), value: Bytes::from(text), lifetime: Lifetime::Forever })
@@ -512,12 +547,12 @@ pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Opti
     match format {
         RecordFormat::Tsv => {
             let expires = expires_at_ms.map(|ms| format!("\t{ms}")).unwrap_or_default();
-            format!("{}\t{}{expires}\n", escape(key), escape(value))
+            format!("{}\t{}{expires}\n", escape_cell(key), escape_cell(value))
         }
         _ => {
             let line = Line { key: Text::of(key), value: Text::of(value), expires_at_ms };
             let json = serde_json::to_string(&line).expect("strings and a number always serialize");
-            format!("{json}\n")
+            format!("{}\n", printable_json(json))
         }
     }
 }
@@ -573,9 +608,11 @@ mod tests {
             assert!(error.contains(why), "{line}: {error}");
             assert_eq!((parsed.len(), &parsed[1].record), (2, &Ok(record(b"a", b"b"))));
         }
-        for (line, why) in
-            [("a", "no value"), ("a\tb\t42", "--expires-column 3"), ("\\q\tb", "--format csv")]
-        {
+        for (line, why) in [
+            ("a\n", "no value"),
+            ("a\tb\t42\n", "--expires-column 3"),
+            ("\\q\tb\n", "--escapes off"),
+        ] {
             let parsed = read(RecordFormat::Tsv, line.as_bytes());
             let error = parsed[0].record.as_ref().unwrap_err();
             assert!(error.contains(why), "{line}: {error}");

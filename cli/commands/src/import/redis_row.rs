@@ -10,11 +10,13 @@ pub(super) enum Field<'a> {
     Bare(&'a [u8]),
 }
 
-/// Returns whether these first lines of a file are replies of Redis with key, value and expiry.
+/// Returns whether these first lines of a file are replies of Redis with key, value and expiry, or
+/// its errors for keys of other types.
 pub(super) fn is_dump<'a>(lines: impl Iterator<Item = &'a [u8]>) -> bool {
-    let mut rows = lines.filter(|line| !line.is_empty() && !line.starts_with(b"ERROR,")).peekable();
+    let mut rows = lines.filter(|line| !line.is_empty()).peekable();
     let is_row = |line| match fields(line).as_deref() {
         Ok([Field::Quoted(_), _, Field::Bare(expiry)]) => number(expiry).is_some(),
+        Ok([Field::Bare(b"ERROR"), Field::Quoted(_)]) => true,
         _ => false,
     };
     rows.peek().is_some() && rows.all(is_row)

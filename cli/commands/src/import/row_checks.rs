@@ -1,14 +1,16 @@
-//! Finds the rows of a table that may not mean what is read from them. Such a row is refused if the
-//! reading is surely wrong, and otherwise causes a warning.
+//! Refuses the rows of a table that may not mean what is read from them, and names the flag that
+//! settles the doubt. An odd row whose bytes are imported as they are causes a warning.
 
-use crate::args::RecordFormat;
-use crate::encoding::escape;
+use serde::de::IgnoredAny;
 
-use super::table::{Layout, Row};
+use crate::args::{Escapes, RecordFormat};
+use crate::encoding::{escape, unescape, without_cell_escape};
 
-/// Hint for importing a TSV file that a spreadsheet wrote.
-const SHEET_HINT: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus \
-    --skip-header if it has a header";
+use super::table::{Layout, Row, is_from_redis};
+
+/// The two readings of a backslash.
+const ESCAPES_HINT: &str = "pass --escapes on if backslashes begin escapes, as in an export or in \
+    Cassandra's CSV, or --escapes off if they are data";
 
 /// Labels of a row that sums up others, in lower case.
 const TOTALS: &[&str] = &["total", "totals", "grand total", "subtotal", "sum"];
@@ -16,13 +18,28 @@ const TOTALS: &[&str] = &["total", "totals", "grand total", "subtotal", "sum"];
 /// The subject of a warning. Each is reported once per run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Subject {
-    Encoding,
-    Escapes,
-    Quotes,
-    Width,
     Spaces,
-    CutOff,
     Total,
+}
+
+/// Refuses a table for what its first bytes show.
+pub(super) fn check_head(layout: &Layout, head: &[u8]) -> Result<(), String> {
+    let is_undecided = layout.format == RecordFormat::Csv && layout.escapes.is_none();
+    if is_undecided && is_from_redis(head) && (head.contains(&b'\\') || has(head, b"ERROR,\"")) {
+        return Err(
+            "it looks like a dump of redis-cli: pass --format redis and no columns. If it \
+            is a table, pass --escapes on or off"
+                .to_owned(),
+        );
+    }
+    match layout.skipped_line.filter(|_| !layout.accept.titles) {
+        Some(line) => Err(format!(
+            "line {line} looks like a record, but the header is on line {}: to skip what is above \
+             it, pass --accept-titles",
+            layout.lines_before
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Returns the warnings about a row, or the reason to refuse it. `has_line_end` is false only at
@@ -32,47 +49,87 @@ pub(super) fn check(
     row: &Row,
     has_line_end: bool,
 ) -> Result<Vec<(Subject, String)>, String> {
-    let mut warnings = Vec::new();
     if row.is_malformed {
-        return Err("a field has text outside its quotes".to_owned());
+        return Err(bad_quotes("a field has text outside its quotes", layout, row));
     }
-    if layout.format == RecordFormat::Tsv {
-        for (column, field) in row.fields.iter().enumerate() {
-            check_export_field(layout, column, field, &mut warnings)?;
+    for (column, field) in row.fields.iter().enumerate().filter(|(at, _)| layout.reads(*at)) {
+        if layout.format == RecordFormat::Tsv {
+            check_export_field(layout, column, field)?;
+        }
+        if has_ambiguous_backslash(layout, field) {
+            let text = excerpt(field).replace("\\\\", "\\");
+            return Err(format!("'{text}' has a backslash: {ESCAPES_HINT}"));
         }
     }
+    check_shape(layout, row, has_line_end)?;
+    let mut warnings = Vec::new();
     if let Some(label) = total_label(layout, row) {
         let what =
             format!("the row '{label}' is imported: delete its key if it sums up the others");
         warnings.push((Subject::Total, what));
     }
-    let cells = layout.width_of(&row.fields);
-    let is_cut = layout.reads(row.fields.len() - 1) && !row.ends_with_quote();
-    if !has_line_end && (is_cut || cells < layout.width) {
-        let what = "the last row has no line end: check that the file is not cut off";
-        warnings.push((Subject::CutOff, what.to_owned()));
-    }
-    // Without selected columns, any other cell must be empty.
-    if layout.explicit_columns && layout.width > 0 && cells != layout.width {
-        let model = if layout.has_header { "header" } else { "first row" };
-        let what = format!("the row has {cells} cells, but the {model} has {}", layout.width);
-        let mut surplus = row.fields.iter().skip(layout.width);
-        if layout.has_header && surplus.any(|field| !field.trim_ascii().is_empty()) {
-            let delimiter = escape(&[layout.delimiter]);
-            return Err(format!("{what}: put quotes around a value that contains '{delimiter}'"));
-        }
-        warnings.push((Subject::Width, format!("{what}: check such rows for shifted values")));
-    }
     if let Some(at) = row.padded.iter().find(|at| [layout.key, layout.value].contains(at)) {
-        let what = match layout.is_padded {
-            true => "spaces around fields are removed, because the header has them too".to_owned(),
-            false => {
-                format!("spaces around a field are kept, as in '{}'", excerpt(&row.fields[*at]))
-            }
-        };
-        warnings.push((Subject::Spaces, what));
+        if !layout.is_padded {
+            let text = excerpt(&row.fields[*at]);
+            warnings
+                .push((Subject::Spaces, format!("spaces around a field are kept, as in '{text}'")));
+        } else if !layout.accept.trimming {
+            return Err("a field has spaces around it, as the header's do: remove them with \
+                --accept-trimming, or keep them by quoting the field"
+                .to_owned());
+        }
     }
     Ok(warnings)
+}
+
+/// Returns the error for a row whose quotes do not match, which escapes may explain.
+pub(super) fn bad_quotes(what: &str, layout: &Layout, row: &Row) -> String {
+    match !layout.has_escapes() && row.fields.iter().any(|field| field.contains(&b'\\')) {
+        true => format!("{what}; if \\\" stands for a quote, pass --escapes on"),
+        false => what.to_owned(),
+    }
+}
+
+/// Refuses a row that may be cut off, or whose values may be shifted.
+fn check_shape(layout: &Layout, row: &Row, has_line_end: bool) -> Result<(), String> {
+    let cells = layout.width_of(&row.fields);
+    let is_cut = layout.reads(row.fields.len() - 1) && !row.ends_with_quote();
+    if !has_line_end && (is_cut || cells < layout.width) && !layout.accept.cut_off {
+        return Err("the last row has no line end, so the file may be cut off: if it is whole, \
+            pass --accept-cut-off"
+            .to_owned());
+    }
+    // Without selected columns, any other cell must be empty.
+    if !layout.explicit_columns || layout.width == 0 || cells == layout.width {
+        return Ok(());
+    }
+    let model = if layout.has_header { "header" } else { "first row" };
+    let what = format!("the row has {cells} cells, but the {model} has {}", layout.width);
+    let mut surplus = row.fields.iter().skip(layout.width);
+    if layout.has_header && surplus.any(|field| !field.trim_ascii().is_empty()) {
+        let delimiter = escape(&[layout.delimiter]);
+        return Err(format!("{what}: put quotes around a value that contains '{delimiter}'"));
+    }
+    match layout.accept.uneven_rows {
+        true => Ok(()),
+        false => Err(format!("{what}: if no value is shifted, pass --accept-uneven-rows")),
+    }
+}
+
+/// Returns whether a field has a backslash whose meaning the flags leave open.
+fn has_ambiguous_backslash(layout: &Layout, field: &[u8]) -> bool {
+    if layout.escapes.is_some() || !field.contains(&b'\\') {
+        return false;
+    }
+    match layout.format {
+        // This format has escapes, but people also pass it for other programs' tables.
+        RecordFormat::Tsv if layout.explicit_format => {
+            let is_json = serde_json::from_slice::<IgnoredAny>(field).is_ok();
+            is_json || layout.is_from_windows || is_windows_path(field)
+        }
+        RecordFormat::Tsv => without_cell_escape(field).contains(&b'\\'),
+        _ => unescape(field).is_ok() || has(field, b"\\\""),
+    }
 }
 
 /// Returns the first filled cell of a spreadsheet's row, if that marks it as a sum.
@@ -84,37 +141,33 @@ fn total_label(layout: &Layout, row: &Row) -> Option<String> {
     (is_sheet && is_total).then(|| excerpt(first))
 }
 
-/// Checks a field that is read in the export format, but would mean something else in a
-/// spreadsheet. Refuses it in a file that cannot be an export, unless the format was explicit.
-fn check_export_field(
-    layout: &Layout,
-    column: usize,
-    field: &[u8],
-    warnings: &mut Vec<(Subject, String)>,
-) -> Result<(), String> {
-    let is_foreign = layout.is_from_windows;
-    let mut report = |subject, what: String, is_sure: bool| {
-        if is_sure && !layout.explicit_format {
-            return Err(format!("{what}; to read it as an export use --format tsv"));
-        }
-        warnings.push((subject, what));
-        Ok(())
+/// Refuses a field that is read in the export format, but would mean something else in a
+/// spreadsheet.
+fn check_export_field(layout: &Layout, column: usize, field: &[u8]) -> Result<(), String> {
+    let keeps_bytes = match layout.escapes {
+        Some(Escapes::On) => true,
+        Some(Escapes::Off) => layout.explicit_format,
+        None => false,
     };
-    if std::str::from_utf8(field).is_err() {
-        let what = format!("{} is not UTF-8: save the file as UTF-8", excerpt(field));
-        report(Subject::Encoding, what, true)?;
-    }
-    if field.contains(&b'\\') && (is_foreign || is_windows_path(field)) {
-        let text = excerpt(field).replace("\\\\", "\\");
-        let what = format!("in tsv {text} has escapes, such as \\t for a tab; {SHEET_HINT}");
-        report(Subject::Escapes, what, is_foreign)?;
-    }
-    if field.starts_with(b"\"") && (is_foreign || is_quoted_by_sheet(column, field)) {
-        let text = excerpt(field);
-        let what = format!("in tsv the quotes in {text} are part of the data; {SHEET_HINT}");
-        report(Subject::Quotes, what, is_foreign)?;
-    }
-    Ok(())
+    let is_quoted = || layout.is_from_windows || is_quoted_by_sheet(column, field);
+    let why = match field {
+        _ if keeps_bytes => return Ok(()),
+        _ if std::str::from_utf8(field).is_err() => "is not UTF-8: save the file as UTF-8",
+        [b'"', ..] if is_quoted() => {
+            "is in quotes: for a spreadsheet's file, pass --key-column 1 --value-column 2, and \
+             --skip-header if it has a header"
+        }
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "{} {why}. To keep its bytes, pass --escapes on for an export, and otherwise --format tsv \
+         --escapes off",
+        excerpt(field)
+    ))
+}
+
+fn has(text: &[u8], part: &[u8]) -> bool {
+    text.windows(part.len()).any(|window| window == part)
 }
 
 /// Returns whether a field begins like `C:\temp`, which an export writes as `C:\\temp`.

@@ -1,9 +1,12 @@
 //! Sends an import's records at the cluster's pace: in batches where it can, and otherwise singly.
+//!
+//! Unless the import replaces, each put requires that its key is absent. A key that already has the
+//! record's value counts as written, so that a put may be repeated, and an import too.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coracle_client::{Error, ErrorKind, Keyspace, Operation, Outcome};
+use coracle_client::{Cas, Error, ErrorKind, Keyspace, Operation, Outcome};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -30,6 +33,10 @@ pub(super) enum RecordStatus {
     Expiring,
     /// The record expired after it was exported.
     Expired,
+    /// The key has another value, which stays.
+    Exists,
+    /// The key's prefix is erased, so the record is not sent.
+    Erased,
     /// The record is bad and has been reported.
     Bad,
 }
@@ -41,45 +48,80 @@ pub(super) type RecordResult = Result<RecordStatus, Option<Error>>;
 pub(super) struct Sender {
     keyspace: Keyspace,
     batcher: Batcher,
+    replaces: bool,
     pub(super) pace: Pace,
 }
 
 impl Sender {
-    pub(super) fn new(keyspace: &Keyspace, pace: Pace) -> Sender {
-        Sender { keyspace: keyspace.clone(), batcher: Batcher::new(keyspace.clone()), pace }
+    pub(super) fn new(keyspace: &Keyspace, replaces: bool, pace: Pace) -> Sender {
+        let batcher = Batcher::new(keyspace.clone());
+        Sender { keyspace: keyspace.clone(), batcher, replaces, pace }
     }
 
-    /// Writes records concurrently, and returns their results in the same order. Of a key's
-    /// records, it writes only the last that has not expired and that the cluster accepts.
+    /// Writes records concurrently, and returns their results in the same order.
     pub(super) async fn write(&self, records: &[Record]) -> Vec<RecordResult> {
-        let (mut due, previous) = last_of_each_key(records);
+        match self.replaces {
+            true => self.write_last(records).await,
+            false => self.write_in_order(records).await,
+        }
+    }
+
+    /// Sends each record after the earlier ones of its key, so that it is compared with them.
+    async fn write_in_order(&self, records: &[Record]) -> Vec<RecordResult> {
+        let mut counts = HashMap::with_capacity(records.len());
+        let mut turns: Vec<Vec<usize>> = Vec::new();
+        for (at, record) in records.iter().enumerate() {
+            let count: &mut usize = counts.entry(&record.key).or_default();
+            turns.resize_with(turns.len().max(*count + 1), Vec::new);
+            turns[*count].push(at);
+            *count += 1;
+        }
         let mut results: Vec<RecordResult> = vec![Err(None); records.len()];
-        while !due.is_empty() {
-            let groups = self.group(records, &std::mem::take(&mut due));
-            let writes: Vec<_> = groups.iter().map(|group| self.write_group(group)).collect();
-            let written = join_all(writes).await;
-            let now_ms = now_ms(&self.keyspace);
-            for ((at, _), result) in groups.iter().flatten().zip(written.into_iter().flatten()) {
-                let earlier = std::iter::successors(previous[*at], |at| previous[*at]);
-                match &result {
-                    Ok(RecordStatus::Expired) => due.extend(previous[*at]),
-                    Err(Some(error)) if exit_of(error) == Exit::Usage => due.extend(previous[*at]),
-                    Ok(_) => earlier
-                        .for_each(|at| results[at] = Ok(status_at(records[at].lifetime, now_ms).0)),
-                    // The saved position must not pass a record whose replacement is missing.
-                    Err(_) => earlier.for_each(|at| results[at].clone_from(&result)),
-                }
-                results[*at] = result;
+        for due in turns {
+            for (at, result) in self.write_distinct(records, &due).await {
+                results[at] = result;
             }
         }
         results
     }
 
-    /// Groups the records with the indexes `due`, each with its index.
-    fn group<'a>(&self, records: &'a [Record], due: &[usize]) -> Vec<Vec<(usize, &'a Record)>> {
+    /// Writes only that record of a key which is the last that has not expired and that the cluster
+    /// accepts.
+    async fn write_last(&self, records: &[Record]) -> Vec<RecordResult> {
+        let (mut due, previous) = last_of_each_key(records);
+        let mut results: Vec<RecordResult> = vec![Err(None); records.len()];
+        while !due.is_empty() {
+            let written = self.write_distinct(records, &std::mem::take(&mut due)).await;
+            let now_ms = now_ms(&self.keyspace);
+            for (at, result) in written {
+                let earlier = std::iter::successors(previous[at], |at| previous[*at]);
+                match &result {
+                    Ok(RecordStatus::Expired) => due.extend(previous[at]),
+                    Err(Some(error)) if exit_of(error) == Exit::Usage => due.extend(previous[at]),
+                    Ok(_) => earlier
+                        .for_each(|at| results[at] = Ok(status_at(records[at].lifetime, now_ms).0)),
+                    // The saved position must not pass a record whose replacement is missing.
+                    Err(_) => earlier.for_each(|at| results[at].clone_from(&result)),
+                }
+                results[at] = result;
+            }
+        }
+        results
+    }
+
+    /// Writes the records with the indexes `due`, whose keys differ. Returns each index's result.
+    async fn write_distinct(
+        &self,
+        records: &[Record],
+        due: &[usize],
+    ) -> Vec<(usize, RecordResult)> {
         let records_max = self.pace.limit().div_ceil(BATCHES_IN_FLIGHT_MIN);
-        let records = due.iter().map(|at| (*at, &records[*at]));
-        self.batcher.group(records, records_max, |(_, it)| (&it.key[..], it.value.len()))
+        let records: Vec<_> = due.iter().map(|at| (*at, &records[*at])).collect();
+        let groups =
+            self.batcher.group(records, records_max, |(_, it)| (&it.key[..], it.value.len()));
+        let writes: Vec<_> = groups.iter().map(|group| self.write_group(group)).collect();
+        let results = join_all(writes).await.into_iter().flatten();
+        groups.iter().flatten().map(|(at, _)| *at).zip(results).collect()
     }
 
     async fn write_group(&self, group: &[(usize, &Record)]) -> Vec<RecordResult> {
@@ -88,7 +130,7 @@ impl Sender {
             return vec![self.put(record, since, None).await];
         }
         if let Some(turn) = self.pace.turn(group.len()).await {
-            let (operations, results) = operations(group, now_ms(&self.keyspace));
+            let (operations, results) = operations(group, self.replaces, now_ms(&self.keyspace));
             match self.batcher.send(operations, None).await {
                 Sent::Applied => {
                     turn.acknowledged();
@@ -123,9 +165,16 @@ impl Sender {
             if let Some(ttl) = ttl {
                 call = call.ttl(ttl);
             }
-            let Err(error) = call.await else {
-                turn.acknowledged();
-                return Ok(status);
+            let written = match self.replaces {
+                true => call.await.map(|_| true),
+                false => call.if_absent().await.map(|cas| is_stored(cas, record, ttl)),
+            };
+            let error = match written {
+                Ok(is_stored) => {
+                    turn.acknowledged();
+                    return Ok(if is_stored { status } else { RecordStatus::Exists });
+                }
+                Err(error) => error,
             };
             if !is_transient(&error) {
                 return Err(Some(error));
@@ -135,6 +184,13 @@ impl Sender {
         }
         Err(last_error)
     }
+}
+
+/// Returns whether a conditional put leaves the record's value, with an expiry if it has one.
+fn is_stored(cas: Cas, record: &Record, ttl: Option<Duration>) -> bool {
+    let Cas::Mismatch { current, .. } = cas else { return true };
+    current
+        .is_some_and(|it| it.value == record.value && it.expires_at_ms.is_some() == ttl.is_some())
 }
 
 /// Returns the index of each key's last record, and for each record that of its key's previous one.
@@ -147,7 +203,11 @@ fn last_of_each_key(records: &[Record]) -> (Vec<usize>, Vec<Option<usize>>) {
 }
 
 /// Returns the puts of a group's live records, and each record's result if they are applied.
-fn operations(group: &[(usize, &Record)], now_ms: u64) -> (Vec<Operation>, Vec<RecordResult>) {
+fn operations(
+    group: &[(usize, &Record)],
+    replaces: bool,
+    now_ms: u64,
+) -> (Vec<Operation>, Vec<RecordResult>) {
     let mut operations = Vec::with_capacity(group.len());
     let mut results = Vec::with_capacity(group.len());
     for (_, record) in group {
@@ -155,6 +215,7 @@ fn operations(group: &[(usize, &Record)], now_ms: u64) -> (Vec<Operation>, Vec<R
         results.push(Ok(status));
         if status != RecordStatus::Expired {
             let put = Operation::put(record.key.clone(), record.value.clone());
+            let put = if replaces { put } else { put.if_absent() };
             operations.push(ttl.into_iter().fold(put, Operation::ttl));
         }
     }
@@ -208,7 +269,7 @@ mod tests {
         let keyspace = cluster.client().await.keyspace("default");
         keyspace.get("a").await.expect("the response carries the server time");
         cluster.take_requests();
-        Sender::new(&keyspace, Pace::new(4_096, patience))
+        Sender::new(&keyspace, false, Pace::new(4_096, patience))
     }
 
     /// Writes the keys `0`, `1` and so on.
@@ -272,7 +333,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_last_good_record_of_a_key_is_written() {
         let cluster = FakeCluster::shape().shards(1).start();
-        let sender = sender(&cluster, PATIENCE).await;
+        let sender = Sender { replaces: true, ..sender(&cluster, PATIENCE).await };
         let too_long = Lifetime::For(coracle_proto::limits::TTL_MAX * 2);
         let lifetimes = [Lifetime::Forever, Lifetime::Forever, Lifetime::Over, too_long];
         let record = |(at, lifetime): (usize, Lifetime)| Record {

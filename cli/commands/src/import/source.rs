@@ -13,8 +13,8 @@ use super::json_list::JsonList;
 use super::members::Members;
 use super::options::{ImportOptions, OnBad};
 use super::record::{Parsed, Position, Records};
-use super::redis;
 use super::table::{self, Layout};
+use super::{redis, row_checks};
 
 /// Size of the read buffer, and of the prefix used for format detection.
 const HEAD_BYTES: usize = 256 << 10;
@@ -42,7 +42,7 @@ pub(super) struct Source {
     pub(super) reader: Reader,
     pub(super) layout: Layout,
     pub(super) selection: Selection,
-    /// A warning if the first lines look like a title, or like another format.
+    /// A warning if the first lines look like a title.
     pub(super) warning: Option<String>,
     /// The spool file, if the input is a pipe and bad records are saved.
     pub(super) spool: Option<File>,
@@ -91,6 +91,13 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
     let refused = |why| Failure::failed(format!("cannot import {}: {why}", path.display()));
     let layout =
         table::detect_layout(&head, path, options.format, &options.table).map_err(refused)?;
+    let layout = Layout { accept: options.accept, ..layout };
+    row_checks::check_head(&layout, &head).map_err(refused)?;
+    let may_be_export = matches!(layout.format, RecordFormat::Ndjson | RecordFormat::Tsv);
+    if may_be_export && is_file(path) && !options.accept.cut_off {
+        let whole = Records::new(open(path)?, layout, Position::default()).check_whole();
+        whole.map_err(|error| refused(error.to_string()))?;
+    }
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(&head);
     let selection = match layout.format {
         RecordFormat::Dynamodb => {
@@ -101,17 +108,8 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
         }
         _ => Selection::None,
     };
-    let warning = match layout.format {
-        RecordFormat::Tsv if !layout.explicit_columns => table::title_warning(&head),
-        RecordFormat::Csv if head.contains(&b'\\') && table::is_from_redis(&head) => Some(
-            "backslashes are read as they are; if the file is from redis-cli, pass --format redis \
-             and no columns"
-                .to_owned(),
-        ),
-        _ => layout.skipped_line.map(|line| {
-            format!("line {line} is skipped, because the header is on line {}", layout.lines_before)
-        }),
-    };
+    let has_no_header = layout.format == RecordFormat::Tsv && !layout.explicit_columns;
+    let warning = has_no_header.then(|| table::title_warning(&head)).flatten();
     let reader = Box::new(io::Cursor::new(head).chain(reader));
     Ok(Source { reader, layout, selection, warning, spool })
 }
@@ -132,7 +130,9 @@ pub(super) fn records(
     }
     let records = Records::new(reader, layout, position);
     Box::new(match selection {
-        Selection::Attributes(attributes) => records.parsed_by(move |line| attributes.parse(line)),
+        Selection::Attributes(mut attributes) => {
+            records.parsed_by(move |line| attributes.parse(line))
+        }
         Selection::Members(members) => records.parsed_by(move |line| members.parse(line)),
         Selection::None if layout.format == RecordFormat::Redis => records.parsed_by(redis::parse),
         Selection::None => records,
@@ -145,7 +145,9 @@ fn can_detect_layout(head: &[u8], options: &ImportOptions) -> bool {
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(head).trim_ascii_start();
     let is_plain = match options.format {
         Some(RecordFormat::Csv) => false,
-        Some(RecordFormat::Tsv) => options.table == Table::default(),
+        Some(RecordFormat::Tsv) => {
+            options.table == Table { escapes: options.table.escapes, ..Table::default() }
+        }
         // Indented JSON shows its kind only in later lines.
         None | Some(RecordFormat::Etcd | RecordFormat::Dynamodb) => {
             text.starts_with(b"{") && !matches!(text.get(1), Some(b'\r' | b'\n'))
@@ -196,17 +198,7 @@ mod tests {
 
     #[test]
     fn detection_waits_for_all_possible_header_rows() {
-        let options = |format| ImportOptions {
-            file: "-".into(),
-            format,
-            table: Table::default(),
-            resume: None,
-            origin: String::new(),
-            on_bad: OnBad::Stop,
-            limit: None,
-            concurrency: 1,
-            patience: std::time::Duration::ZERO,
-        };
+        let options = |format| ImportOptions { format, ..ImportOptions::of("-") };
         let rows = "a title\n".repeat(table::HEADER_ROWS_MAX);
         for (format, head, enough) in [
             (None, "\u{feff}{\"key\":\"a\",\"value\":\"b\"}\n", true),

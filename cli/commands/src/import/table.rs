@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::de::IgnoredAny;
 
-use crate::args::{Column, RecordFormat, Table};
+use crate::args::{Accept, Column, Escapes, RecordFormat, Table};
 use crate::encoding::escape;
 
 use super::{json_head, redis_row};
@@ -18,6 +18,17 @@ pub const HEADER_ROWS_MAX: usize = 20;
 
 /// Candidate CSV delimiters.
 const DELIMITERS: &[u8] = b",;\t|";
+
+/// The way in which a field can hold its delimiter or a quote.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Quoting {
+    /// Quotes are data.
+    None,
+    /// A field may be in quotes, and then doubles its own.
+    Doubled,
+    /// Like `Doubled`, and a backslash may precede a quote or the delimiter.
+    Escaped,
+}
 
 /// The layout of records in a file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -37,9 +48,12 @@ pub struct Layout {
     /// Whether columns were selected explicitly. If so, other columns are ignored; otherwise they
     /// must be empty.
     pub explicit_columns: bool,
-    /// Whether the user specified the format. If so, fields that look like spreadsheet syntax are
-    /// accepted.
+    /// Whether the user specified the format.
     pub explicit_format: bool,
+    /// The meaning of backslashes, if the user specified it.
+    pub escapes: Option<Escapes>,
+    /// The doubts that do not refuse a record.
+    pub accept: Accept,
     /// The file has a byte order mark or Windows line ends, so it is not an export.
     pub is_from_windows: bool,
     /// Whether the records are the objects of a JSON list.
@@ -50,7 +64,7 @@ pub struct Layout {
     pub has_header: bool,
     /// Whether the header has a space after each delimiter. If so, unquoted fields are trimmed.
     pub is_padded: bool,
-    /// A line above the header that has a key and a value, and is skipped all the same.
+    /// A line above the header that has a key and a value.
     pub skipped_line: Option<u64>,
 }
 
@@ -65,6 +79,8 @@ impl From<RecordFormat> for Layout {
             expires: None,
             explicit_columns: false,
             explicit_format: true,
+            escapes: None,
+            accept: Accept::default(),
             is_from_windows: false,
             is_list: false,
             width: 0,
@@ -81,6 +97,20 @@ impl Layout {
         match self.format {
             RecordFormat::Etcd | RecordFormat::Consul => true,
             format => format == RecordFormat::Dynamodb && self.is_list,
+        }
+    }
+
+    /// Returns whether a backslash begins an escape.
+    pub fn has_escapes(&self) -> bool {
+        self.escapes.map_or(self.format == RecordFormat::Tsv, |it| it == Escapes::On)
+    }
+
+    /// Returns the quoting of a table's fields.
+    pub fn quoting(&self) -> Quoting {
+        match self.format {
+            RecordFormat::Csv if self.has_escapes() => Quoting::Escaped,
+            RecordFormat::Csv => Quoting::Doubled,
+            _ => Quoting::None,
         }
     }
 
@@ -135,11 +165,11 @@ pub fn detect_layout(
         RecordFormat::Tsv => layout(text, format, is_sheet(table, explicit_format), table),
         _ if *table == Table::default() => Ok(format.into()),
         RecordFormat::Ndjson if names_members(table) => Ok(format.into()),
-        RecordFormat::Ndjson => Err(
-            "it is read as JSON lines: select their members by name, without --skip-header and \
-             --delimiter. If it is a table, pass --format csv"
-                .to_owned(),
-        ),
+        RecordFormat::Ndjson => {
+            Err("it is read as JSON lines: select their members by name, without --skip-header, \
+             --delimiter and --escapes. If it is a table, pass --format csv or tsv"
+                .to_owned())
+        }
         _ => Err(format!(
             "it is read as {}, which has no columns: omit the column options, or pass another \
              --format",
@@ -172,9 +202,14 @@ fn is_tsv_export(name: &Path, text: &[u8], table: &Table) -> bool {
 }
 
 /// Returns whether the flags select no other columns than those of an export as TSV.
-pub(super) fn has_export_columns(table: &Table) -> bool {
+fn has_export_columns(table: &Table) -> bool {
     let expires_column = table.expires_column.clone().filter(|it| *it == Column::Number(3));
-    *table == Table { expires_column, ..Table::default() }
+    *table == Table { expires_column, escapes: table.escapes, ..Table::default() }
+}
+
+/// Returns whether the expiry times are where an export as TSV has them.
+pub(super) fn has_export_expiry(format: RecordFormat, table: &Table) -> bool {
+    format == RecordFormat::Tsv && has_export_columns(table)
 }
 
 /// Returns the first lines without the last, which may be cut off, unless it is the only one.
@@ -187,7 +222,7 @@ fn first_lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 fn names_members(table: &Table) -> bool {
     let columns = [&table.key_column, &table.value_column, &table.expires_column];
     let has_numbers = columns.iter().any(|column| matches!(column, Some(Column::Number(_))));
-    !has_numbers && !table.skip_header && table.delimiter.is_none()
+    !has_numbers && !table.skip_header && table.delimiter.is_none() && table.escapes.is_none()
 }
 
 /// Returns whether the first lines are rows of `redis-cli --csv`.
@@ -270,7 +305,7 @@ fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, St
 /// title.
 pub fn title_warning(head: &[u8]) -> Option<String> {
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
-    let rows = rows(text, false, b'\t');
+    let rows = rows(text, Quoting::None, b'\t');
     let ((line, first), rest) = rows.split_first()?;
     let is = |at: usize, name: &str| {
         first.get(at).is_some_and(|field| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
@@ -312,13 +347,15 @@ fn layout(
         None => DELIMITERS,
     };
     let lines_before = u64::from(separator.is_some());
+    let format = if has_quotes { RecordFormat::Csv } else { format };
+    let escapes = table.escapes;
+    let fallback = Layout { delimiter: delimiters[0], lines_before, escapes, ..format.into() };
+    let quoting = fallback.quoting();
     let rows_of = |delimiter: u8| -> Vec<HeadRow> {
-        let rows = rows(text, has_quotes, delimiter).into_iter();
+        let rows = rows(text, quoting, delimiter).into_iter();
         rows.filter(|(line, _)| *line > lines_before).take(HEADER_ROWS_MAX).collect()
     };
     let mut tables: Vec<_> = delimiters.iter().map(|at| (*at, rows_of(*at))).collect();
-    let format = if has_quotes { RecordFormat::Csv } else { format };
-    let fallback = Layout { delimiter: delimiters[0], lines_before, ..format.into() };
     if tables.iter().all(|(_, rows)| rows.is_empty()) {
         return Ok(fallback);
     }
@@ -327,7 +364,7 @@ fn layout(
         false => {
             // A wrong delimiter finds quotes in the middle of fields, and rows inside values.
             let is_clean = |delimiter: u8| {
-                parse_rows(text, has_quotes, delimiter).iter().all(|(_, row)| !row.has_stray_quote)
+                parse_rows(text, quoting, delimiter).iter().all(|(_, row)| !row.has_stray_quote)
             };
             if tables.iter().any(|(delimiter, rows)| !rows.is_empty() && is_clean(*delimiter)) {
                 tables.retain(|(delimiter, _)| is_clean(*delimiter));
@@ -450,19 +487,19 @@ fn column_index(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
 }
 
 /// Returns the fields of the first non-empty rows of a file.
-fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
-    let rows = parse_rows(text, has_quotes, delimiter).into_iter();
+fn rows(text: &[u8], quoting: Quoting, delimiter: u8) -> Vec<HeadRow> {
+    let rows = parse_rows(text, quoting, delimiter).into_iter();
     rows.map(|(line, row)| (line, row.fields)).collect()
 }
 
-fn parse_rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<(u64, Row)> {
+fn parse_rows(text: &[u8], quoting: Quoting, delimiter: u8) -> Vec<(u64, Row)> {
     let mut rows = Vec::new();
-    let mut row = Row::new(delimiter, has_quotes);
+    let mut row = Row::new(delimiter, quoting);
     for (line, text) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         if !row.parse_line(text) {
             continue;
         }
-        let complete = std::mem::replace(&mut row, Row::new(delimiter, has_quotes));
+        let complete = std::mem::replace(&mut row, Row::new(delimiter, quoting));
         if !complete.is_empty() {
             rows.push((line, complete));
         }
@@ -477,7 +514,7 @@ fn parse_rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<(u64, Row)> {
 #[derive(Debug)]
 pub struct Row {
     delimiter: u8,
-    has_quotes: bool,
+    quoting: Quoting,
     state: FieldState,
     /// A field has text outside its quotes.
     pub(super) is_malformed: bool,
@@ -503,10 +540,10 @@ enum FieldState {
 
 impl Row {
     /// Creates an empty row.
-    pub fn new(delimiter: u8, has_quotes: bool) -> Row {
+    pub fn new(delimiter: u8, quoting: Quoting) -> Row {
         Row {
             delimiter,
-            has_quotes,
+            quoting,
             state: FieldState::Begin,
             is_malformed: false,
             has_stray_quote: false,
@@ -521,7 +558,7 @@ impl Row {
         let end = line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1);
         let (line, returns) = line.split_at(end);
         let mut field = self.fields.pop().unwrap_or_default();
-        if !self.has_quotes {
+        if self.quoting == Quoting::None {
             let fields = line.split(|byte| *byte == self.delimiter);
             self.fields.extend(fields.map(<[u8]>::to_vec));
             return true;
@@ -529,8 +566,19 @@ impl Row {
         if self.state == FieldState::Quoted {
             field.push(b'\n');
         }
-        for &byte in line {
+        let mut bytes = line.iter().copied();
+        while let Some(byte) = bytes.next() {
             self.state = match (self.state, byte) {
+                (state @ (FieldState::Begin | FieldState::Plain | FieldState::Quoted), b'\\')
+                    if self.quoting == Quoting::Escaped =>
+                {
+                    // All other escapes stay for `unescape`.
+                    match bytes.next() {
+                        Some(next) if next == b'"' || next == self.delimiter => field.push(next),
+                        next => field.extend(std::iter::once(byte).chain(next)),
+                    }
+                    if state == FieldState::Quoted { state } else { FieldState::Plain }
+                }
                 (FieldState::Begin, b'"') => {
                     field.clear();
                     FieldState::Quoted

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_client::{Error, Keyspace};
+use coracle_client::{Error, ErrorKind, Keyspace};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
@@ -23,8 +23,9 @@ use super::read_ahead::{self, ReadAhead};
 use super::record::{Parsed, Position, Record};
 use super::repeats::SeenKeys;
 use super::sender::{RecordResult, RecordStatus, Sender, now_ms};
-use super::table::has_export_columns;
+use super::table::has_export_expiry;
 use crate::args::RecordFormat;
+use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Progress, count, count_of};
 use crate::pace::Pace;
@@ -58,7 +59,7 @@ struct InFlight {
 #[derive(Default)]
 struct Round {
     places: Vec<Place>,
-    /// The records of the places that are not bad.
+    /// The records of the places that are to be sent.
     records: Vec<Record>,
     bytes: usize,
 }
@@ -69,7 +70,8 @@ struct Place {
     line: u64,
     start: u64,
     end: Position,
-    is_bad: bool,
+    /// The outcome of a record that is not sent.
+    unsent: Option<RecordStatus>,
 }
 
 /// One run of an import.
@@ -115,7 +117,7 @@ impl<'a> ImportRun<'a> {
             bad,
             failed: false,
             in_flight: InFlight::default(),
-            sender: Arc::new(Sender::new(keyspace, pace)),
+            sender: Arc::new(Sender::new(keyspace, options.replace, pace)),
             seen: SeenKeys::default(),
             saved_at: Instant::now(),
             started: Instant::now(),
@@ -179,16 +181,15 @@ impl<'a> ImportRun<'a> {
         }
         let checked = record.and_then(|record| {
             let (now_ms, table) = (now_ms(self.keyspace), &self.options.table);
-            let is_dump = table.expires_column.is_none()
-                || (self.format == RecordFormat::Tsv && has_export_columns(table));
+            let is_dump = table.expires_column.is_none() || has_export_expiry(self.format, table);
             record.lifetime.check(now_ms, self.format, is_dump)?;
             self.state.has_old_times |= record.lifetime.is_long_past(now_ms);
             Ok(record)
         });
-        let place = Place { line, start, end, is_bad: checked.is_err() };
-        match checked {
+        let unsent = match checked {
+            Ok(record) if self.options.erased.covers(&record.key, 0) => Some(RecordStatus::Erased),
             Ok(record) => {
-                // Writes to the same key must not race: the later record in the file wins.
+                // Writes to the same key must not race, because their order in the file decides.
                 while self.in_flight.keys.contains(&record.key) {
                     let completed = self.in_flight.rounds.next().await;
                     self.complete(completed.expect("an in-flight key has a pending round"))?;
@@ -196,10 +197,14 @@ impl<'a> ImportRun<'a> {
                 self.in_flight.next.bytes += record.key.len() + record.value.len();
                 self.in_flight.next.records.push(record);
                 self.submitted += 1;
+                None
             }
-            Err(why) => self.bad(line, &why)?,
-        }
-        self.in_flight.next.places.push(place);
+            Err(why) => {
+                self.bad(line, &why)?;
+                Some(RecordStatus::Bad)
+            }
+        };
+        self.in_flight.next.places.push(Place { line, start, end, unsent });
         Ok(())
     }
 
@@ -227,10 +232,10 @@ impl<'a> ImportRun<'a> {
         }
         let mut written = round.records.into_iter().zip(results);
         for place in round.places {
-            let (key, result) = if place.is_bad {
-                (Bytes::new(), Ok(RecordStatus::Bad))
+            let (key, result) = if let Some(status) = place.unsent {
+                (Bytes::new(), Ok(status))
             } else {
-                let (record, result) = written.next().expect("each good place has a record");
+                let (record, result) = written.next().expect("each sent place has a record");
                 self.in_flight.keys.remove(&record.key);
                 (record.key, result)
             };
@@ -276,16 +281,38 @@ impl<'a> ImportRun<'a> {
                 self.seen.add(key, place.line, &mut self.state.repeats);
             }
             RecordStatus::Expired => self.state.expired += 1,
-            RecordStatus::Bad => {
-                self.state.skipped += 1;
-                if let Some(bad) = &mut self.bad {
-                    bad.save(place.start..place.end.offset)?;
-                    self.state.bad_file = bad.path().map(Path::to_owned);
-                }
+            RecordStatus::Erased => self.state.erased += 1,
+            RecordStatus::Exists => {
+                self.exists(place.line, key)?;
+                self.skip(place)?;
             }
+            RecordStatus::Bad => self.skip(place)?,
         }
         self.state.position = place.end;
         Ok(())
+    }
+
+    /// Counts and saves a bad record.
+    fn skip(&mut self, place: Place) -> Result<(), Failure> {
+        self.state.skipped += 1;
+        if let Some(bad) = &mut self.bad {
+            bad.save(place.start..place.end.offset)?;
+            self.state.bad_file = bad.path().map(Path::to_owned);
+        }
+        Ok(())
+    }
+
+    /// Reports a record whose key has another value, and fails unless bad records are skipped.
+    fn exists(&mut self, line: u64, key: &[u8]) -> Result<(), Failure> {
+        let place = match self.seen.has(key) {
+            true => "an earlier record".to_owned(),
+            false => format!("keyspace {}", self.keyspace.name()),
+        };
+        let why = format!("the key \"{}\" has another value or expiry in {place}", escape(key));
+        self.bad(line, &why).map_err(|failure| {
+            let next = "to replace such values, pass --replace; to keep them, pass --skip-bad";
+            Failure { exit: Exit::Precondition, ..failure }.next(next)
+        })
     }
 
     async fn drain(&mut self) -> Result<(), Failure> {
@@ -299,7 +326,10 @@ impl<'a> ImportRun<'a> {
         let text = format!("{}:{line}: {why}", self.options.file.display());
         if self.options.on_bad == OnBad::Stop {
             let failure = Failure::failed(format!("bad record at {text}"));
-            return Err(failure.next("fix the line, or skip such lines with --skip-bad"));
+            return Err(failure.next(match why.contains(" --") {
+                true => "repeat the command with that flag, or skip such lines with --skip-bad",
+                false => "fix the line, or skip such lines with --skip-bad",
+            }));
         }
         self.progress.clear();
         match self.bad_found {
@@ -322,7 +352,15 @@ impl<'a> ImportRun<'a> {
 
 fn write_failure(line: u64, error: Option<&Error>) -> Failure {
     match error {
-        Some(error) => Failure::call(format!("write the record on line {line}"), error),
+        Some(error) => {
+            let failure = Failure::call(format!("write the record on line {line}"), error);
+            match error.kind() {
+                ErrorKind::NotAllowed => {
+                    failure.next("an import needs the role write, and without --replace also read")
+                }
+                _ => failure,
+            }
+        }
         None => Failure::new(Exit::Unreachable, "the cluster acknowledges no writes"),
     }
 }

@@ -52,7 +52,9 @@ async fn put_get_delete_and_scan() {
     let (_, err) = bench.expect(&["get", "seen", "--session-file", &session], 1).await;
     assert!(err.contains("not a session file") && err.contains("start over"), "{err}");
 
-    let piped = bench.run_with(&["put", "bin/\\x00", "-", "--encoding", "escape"], b"\xff\n").await;
+    let piped = bench
+        .run_with(&["put", "bin/\\x00", "--value-file", "-", "--encoding", "escape"], b"\xff\n")
+        .await;
     assert!(piped.status.success(), "{piped:?}");
     let raw = bench.run_with(&["get", "62696e2f00", "--encoding", "hex"], b"").await;
     assert_eq!(raw.stdout, b"ff0a\n");
@@ -195,11 +197,11 @@ async fn import_and_export_round_trip() {
     std::fs::write(path("in.tsv"), &table).unwrap();
     let (source, state) = (path("in.tsv"), path("in.state"));
 
-    let first = ["import", &source, "--resume", &state, "--limit", "1000"];
-    bench.expect(&first, 0).await;
+    let import = ["import", &source, "--escapes=on", "--resume", &state];
+    bench.expect(&[&import[..], &["--limit", "1000"]].concat(), 0).await;
     let saved = json(&std::fs::read_to_string(&state).unwrap());
     assert_eq!((&saved["records"], &saved["done"]), (&1_000.into(), &false.into()));
-    bench.expect(&["import", &source, "--resume", &state], 0).await;
+    bench.expect(&import, 0).await;
     let saved = json(&std::fs::read_to_string(&state).unwrap());
     assert_eq!((&saved["records"], &saved["done"]), (&3_000.into(), &true.into()));
 
@@ -240,7 +242,7 @@ async fn import_and_export_round_trip() {
 
     // Progress stops at a failed record, even if later records were written.
     let large = "x".repeat(2 << 20);
-    std::fs::write(path("large.tsv"), format!("a\t1\nlarge\t{large}\nc\t1\nc\t2\n")).unwrap();
+    std::fs::write(path("large.tsv"), format!("a\t1\nlarge\t{large}\nc\t2\n")).unwrap();
     let (source, state) = (path("large.tsv"), path("large.state"));
     let (_, err) = bench.expect(&["import", &source, "-k", "copy", "--resume", &state], 1).await;
     assert!(err.contains("line 2"), "{err}");
@@ -252,6 +254,23 @@ async fn import_and_export_round_trip() {
     bench.expect(&[&skips[..], &["--resume", &state]].concat(), 0).await;
     assert_eq!(bench.expect(&["get", "c", "-k", "copy"], 0).await.0, "2");
     assert_eq!(std::fs::read_to_string(&kept).unwrap(), format!("large\t{large}\n"));
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_brings_erased_keys_back_only_on_request() {
+    let bench = Fixture::start(1).await;
+    let file = bench.home.path().join("all.ndjson").display().to_string();
+    for key in ["42/name", "43/name"] {
+        bench.expect(&["put", key, "x"], 0).await;
+    }
+    bench.expect(&["export", &file], 0).await;
+    bench.expect(&["erase", "default", "--prefix", "42/", "--yes"], 0).await;
+    let summary = json(&bench.expect(&["import", &file, "--replace", "-o", "json"], 0).await.0);
+    assert_eq!((&summary["records"], &summary["erased"]), (&1.into(), &1.into()));
+    bench.expect(&["get", "42/name"], 3).await;
+    bench.expect(&["import", &file, "--accept-erased"], 0).await;
+    bench.expect(&["get", "42/name"], 0).await;
     bench.stop().await;
 }
 
@@ -276,8 +295,9 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     bench.expect(&import, 0).await;
     assert_eq!(bench.expect(&["get", "2"], 0).await.0, "Kiel");
     std::fs::write(&sheet, "id,city\n1,Trier\n").unwrap();
-    let (_, err) = bench.expect(&import, 0).await;
-    assert!(err.contains("starting over"), "{err}");
+    let (_, err) = bench.expect(&import, 8).await;
+    assert!(err.contains("starting over") && err.contains("--replace"), "{err}");
+    bench.expect(&[&import[..], &["--replace"]].concat(), 0).await;
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Trier");
 
     // A third column is an expiry time only on request, and a time in 1970 is rejected.

@@ -51,7 +51,7 @@ async fn median_key(client: &Client) -> (ShardId, u64, String) {
 /// Imports all keys again and again, from before a command until after it. The last values win.
 async fn import_during(bench: &Fixture, client: &Client, command: &[&str]) {
     let endpoints = bench.endpoints();
-    let args = ["import", "-", "--format", "tsv", "--endpoints", &endpoints];
+    let args = ["import", "-", "--format", "tsv", "--replace", "--endpoints", &endpoints];
     let mut import = Command::from(coracle(bench.home.path(), &args));
     import.stdin(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut import = import.spawn().unwrap();

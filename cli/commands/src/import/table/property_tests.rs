@@ -91,7 +91,8 @@ fn sheet(rng: &mut StdRng) -> Sheet {
     };
     let skip_header = flags == Flags::NumbersAfterHeader;
     let (key_column, value_column) = (column(key), column(value));
-    let table = Table { key_column, value_column, skip_header, ..Table::default() };
+    let escapes = Some(Escapes::Off);
+    let table = Table { key_column, value_column, skip_header, escapes, ..Table::default() };
     let name = if delimiter == "\t" { "a.tsv" } else { "a.csv" };
     Sheet { text, name, delimiter: delimiter.as_bytes()[0], table, records }
 }
@@ -120,6 +121,8 @@ fn any_table_imports_to_its_own_bytes_or_is_refused_with_the_line() {
             Err(_) if sheet.records.is_empty() => continue,
             Err(why) => panic!("seed {seed}: {why}: {sheet:?}"),
         };
+        let accept = Accept { cut_off: true, ..Accept::default() };
+        let layout = Layout { accept, ..layout };
         let mut found = Records::new(sheet.text.as_bytes(), layout, Position::default());
         let is_whole = sheet.records.iter().all(|(line, key, value)| {
             let parsed = found.next().unwrap_or_else(|| panic!("seed {seed}: {sheet:?}")).unwrap();

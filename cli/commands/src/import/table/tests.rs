@@ -14,6 +14,10 @@ fn table(key: &str, value: &str) -> Table {
     Table { key_column: column(key), value_column: column(value), ..Table::default() }
 }
 
+fn with_escapes(escapes: Escapes, table: Table) -> Table {
+    Table { escapes: Some(escapes), ..table }
+}
+
 /// Returns `key=value` for each good record and the line number for each bad one.
 fn read(name: &str, text: &[u8], table: &Table) -> Result<Vec<String>, String> {
     let layout = detect_layout(text, Path::new(name), None, table)?;
@@ -41,14 +45,13 @@ fn table_variants_parse_identically() {
         ("excel", format!("sep=;\r\n{semicolons}")),
         ("title", format!("People,,\n,,\n{clean}")),
         ("empty rows", clean.replace("Ada\n", "Ada\n\n,,\n")),
-        ("no final newline", clean.trim_end().to_owned()),
         ("all quoted", "\"id\",\"name\"\n\"1\",\"Ada\"\n\"2\",\"C:\\temp\"".to_owned()),
         ("spaces in the header", clean.replace("id,city", " id ,city")),
         ("capitals in the header", clean.replace("id,city,name", "ID,City,Name")),
-        ("spaces", clean.replace(',', " , ")),
         ("another order", "name,id\nAda,1\nC:\\temp,2\n".to_owned()),
     ] {
-        let read = read("People.CSV", text.as_bytes(), &table("id", "name"));
+        let read =
+            read("People.CSV", text.as_bytes(), &with_escapes(Escapes::Off, table("id", "name")));
         assert_eq!(read, Ok(vec!["1=Ada".to_owned(), "2=C:\\\\temp".to_owned()]), "{form}");
     }
 }
@@ -60,9 +63,10 @@ fn columns_by_number_and_by_their_usual_names() {
     assert_eq!(read("a.csv", b"value,key\na,1\nb,2\n", &Table::default()), all("1=a 2=b"));
     let skips = Table { skip_header: true, ..table("1", "2") };
     assert_eq!(read("a.csv", b"id,name\n1,a\n2,b\n", &skips), all("1=a 2=b"));
-    assert_eq!(read("a.tsv", b"id\tname\n1\ta\t\n2\tb\n", &table("id", "name")), all("1=a 2=b"));
-    // Export format needs no flags.
-    assert_eq!(read("a.tsv", b"1\ta\n2\t\\tb\n", &Table::default()), all("1=a 2=\\tb"));
+    assert_eq!(
+        read("a.tsv", b"id\tname\t\n1\ta\t\n2\tb\t\n", &table("id", "name")),
+        all("1=a 2=b")
+    );
     // A single space is a valid key. A blank row is skipped.
     assert_eq!(
         read("a.tsv", b" \t\n\t\t\n \n2\tb\n", &Table::default()),
@@ -121,59 +125,70 @@ fn errors_name_the_cause_and_the_flag() {
     }
 }
 
+/// Returns the value of a table's last row, or the reason to refuse it.
+fn last_value(text: &[u8], format: Option<RecordFormat>, table: &Table) -> Result<String, String> {
+    let layout = detect_layout(text, Path::new("a.txt"), format, table).unwrap();
+    let last = Records::new(text, layout, Position::default()).last().unwrap().unwrap();
+    last.record.map(|record| String::from_utf8_lossy(&record.value).into_owned())
+}
+
 #[test]
-fn spreadsheet_syntax_in_tsv_fails_or_warns() {
-    let none = Table::default();
-    let parse = |text: &[u8], format| {
-        let layout = detect_layout(text, Path::new("a.tsv"), format, &none).unwrap();
-        let records = Records::new(text, layout, Position::default());
-        records.map(Result::unwrap).collect::<Vec<_>>()
-    };
-    for text in [
-        &b"a\tb\n\"c\"\t\"d\"\r\n"[..],
-        b"\xef\xbb\xbfa\tb\nc\t\"{\"\"d\"\":1}\"\n",
-        b"a\tb\r\nc\t\"two\nlines\"\n",
-        b"a\tb\r\nc\t\"Bonn, Rhein\"\r\n",
-        b"a\tb\r\nc\tOFFICE\\tom\r\n",
+fn a_backslash_that_can_be_read_both_ways_needs_the_flag() {
+    let (tsv, csv) = (Some(RecordFormat::Tsv), Some(RecordFormat::Csv));
+    for (text, format, on, off) in [
+        ("a\t{\"b\":\"1\\n2\"}\n", None, "{\"b\":\"1\n2\"}", Some(r#"{"b":"1\n2"}"#)),
+        ("a\t{\"b\":\"1\\n2\"}\n", tsv, "{\"b\":\"1\n2\"}", Some(r#"{"b":"1\n2"}"#)),
+        ("a\tOFFICE\\tom\n", None, "OFFICE\tom", Some(r"OFFICE\tom")),
+        ("a\tOFFICE\\tom\r\n", tsv, "OFFICE\tom", Some(r"OFFICE\tom")),
+        ("a\tC:\\temp\n", tsv, "C:\temp", Some(r"C:\temp")),
+        ("key,value\na,C:\\\\new\n", csv, r"C:\new", Some(r"C:\\new")),
+        ("key,value\na,\"{\\\"b\\\":1,2}\"\n", None, r#"{"b":1,2}"#, None),
+        ("key,value\na,\"5\\\"\"\n", None, "5\"", None),
     ] {
-        let refused = parse(text, None);
-        assert!(refused[0].record.is_ok());
-        let why = refused[1].record.as_ref().unwrap_err();
-        assert!(why.contains("--key-column 1") && why.contains("--format tsv"), "{why}");
-        // With an explicit format the field is read literally, with one warning.
-        let read = parse(text, Some(RecordFormat::Tsv));
-        assert!(read[1].record.is_ok() && read[1].warning.is_some(), "{read:?}");
+        let read =
+            |escapes| last_value(text.as_bytes(), format, &Table { escapes, ..Table::default() });
+        assert!(read(None).is_err_and(|why| why.contains("--escapes on")), "{text}");
+        assert_eq!(read(Some(Escapes::On)).as_deref(), Ok(on), "{text}");
+        assert_eq!(read(Some(Escapes::Off)).ok().as_deref(), off, "{text}");
     }
-    // Excel saves "Text (tab delimited)" in the Windows code page.
-    let non_utf8 = parse(b"a\tM\xfcller\n", None).remove(0).record;
-    assert!(non_utf8.is_err_and(|why| why.contains("UTF-8") && why.contains("--format tsv")));
-    for text in [&b"a\tC:\\temp\\new\n"[..], b"a\t\"Bonn, Rhein\"\n"] {
-        let read = parse(&text.repeat(2), None);
-        assert!(read[0].record.is_ok() && read[0].warning.is_some() && read[1].warning.is_none());
-    }
-    // Exported forms of such a path, of a value with a tab, and of JSON.
-    for exported in
-        [&b"a\tC:\\\\temp\n"[..], b"a\tb\\tc\n", b"C:\\n\t1\n", b"b\t\"d\"\nc\t{\"d\":\"\"}\n"]
-    {
-        let read = parse(exported, None);
-        assert!(
-            read.iter().all(|parsed| parsed.record.is_ok() && parsed.warning.is_none()),
-            "{read:?}"
-        );
+    for (text, format, value) in [
+        ("a\t\\x3d1+1\n", None, "=1+1"),
+        ("a\t1\\n2\n", tsv, "1\n2"),
+        ("key,value\na,C:\\Users\n", None, r"C:\Users"),
+    ] {
+        assert_eq!(last_value(text.as_bytes(), format, &Table::default()).as_deref(), Ok(value));
     }
 }
 
 #[test]
-fn exports_of_the_first_release_import_without_flags() {
-    let none = Table::default();
+fn spreadsheet_syntax_in_tsv_is_refused_unless_flags_keep_it() {
+    let (tsv, off) = (Some(RecordFormat::Tsv), with_escapes(Escapes::Off, Table::default()));
+    for (text, cause) in [
+        (&b"a\tb\n\"c\"\t\"d\"\r\n"[..], "--key-column 1"),
+        (b"\xef\xbb\xbfa\tb\nc\t\"{\"\"d\"\":1}\"\n", "--key-column 1"),
+        (b"a\t\"Bonn, Rhein\"\n", "--key-column 1"),
+        // Excel saves "Text (tab delimited)" in the Windows code page.
+        (b"a\tM\xfcller\n", "UTF-8"),
+    ] {
+        for (format, table) in [(None, &Table::default()), (tsv, &Table::default()), (None, &off)] {
+            let why = last_value(text, format, table).unwrap_err();
+            assert!(why.contains(cause) && why.contains("--format tsv --escapes off"), "{why}");
+        }
+        assert!(last_value(text, tsv, &off).is_ok());
+    }
+    assert_eq!(last_value(b"b\t\"d\"\n", None, &Table::default()).as_deref(), Ok("\"d\""));
+}
+
+#[test]
+fn exports_of_the_first_release_are_read() {
+    let (none, on) = (Table::default(), with_escapes(Escapes::On, Table::default()));
     for (key, value) in [("\"a\"", "b"), ("\"a", "b"), ("a", "\"b"), ("a", "\"{\"\"b\"\":1}\"")] {
-        let line = format!("{key}\t{value}\n");
-        assert_eq!(write(RecordFormat::Tsv, key.as_bytes(), value.as_bytes(), None), line);
-        assert_eq!(read("a.tsv", line.as_bytes(), &none), Ok(vec![format!("{key}={value}")]));
-        // A spreadsheet on Linux saves the same bytes, so the import warns.
-        let layout = detect_layout(line.as_bytes(), Path::new("a.tsv"), None, &none).unwrap();
-        let first = Records::new(line.as_bytes(), layout, Position::default()).next().unwrap();
-        assert!(first.unwrap().warning.unwrap().contains("--key-column 1"), "{line}");
+        let (line, expected) = (format!("{key}\t{value}\n"), Ok(vec![format!("{key}={value}")]));
+        assert_eq!(read("a.tsv", line.as_bytes(), &on), expected);
+        // A spreadsheet on Linux saves the same bytes.
+        assert_eq!(read("a.tsv", line.as_bytes(), &none), Ok(vec!["1".to_owned()]));
+        let line = write(RecordFormat::Tsv, key.as_bytes(), value.as_bytes(), None);
+        assert_eq!(read("a.tsv", line.as_bytes(), &none), expected);
     }
     let ndjson = b"{\"key\":{\"utf8\":\"a\"},\"value\":{\"utf8\":\"b\"}}\n";
     for name in ["a.TSV", "a.csv", "a.txt", "-"] {
@@ -183,8 +198,8 @@ fn exports_of_the_first_release_import_without_flags() {
 
 #[test]
 fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
-    let text = b"id\tname\n\"1\"\t\"Ada\tL. \"\"A\"\"\"\n2\tC:\\temp\n";
-    let expected = vec!["1=Ada\\tL. \"A\"".to_owned(), "2=C:\\\\temp".to_owned()];
+    let text = b"id\tname\n\"1\"\t\"Ada\tL. \"\"A\"\"\"\n2\tC:\\Users\n";
+    let expected = vec!["1=Ada\\tL. \"A\"".to_owned(), "2=C:\\\\Users".to_owned()];
     assert_eq!(read("a.tsv", text, &table("id", "name")), Ok(expected.clone()));
     let skips = Table { skip_header: true, ..Table::default() };
     assert_eq!(read("a.tsv", text, &skips), Ok(expected));
@@ -193,8 +208,9 @@ fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
 }
 
 /// Returns `line: value`, followed by any warning, or `line: reason` for each record.
-fn remarks(text: &str, table: &Table) -> Vec<String> {
+fn remarks(text: &str, table: &Table, accept: Accept) -> Vec<String> {
     let layout = detect_layout(text.as_bytes(), Path::new("a.csv"), None, table).unwrap();
+    let layout = Layout { accept, ..layout };
     let records = Records::new(text.as_bytes(), layout, Position::default()).map(Result::unwrap);
     let remarks = records.map(|parsed| {
         let what = parsed.record.map_or_else(|why| why, |record| escape(&record.value));
@@ -205,46 +221,39 @@ fn remarks(text: &str, table: &Table) -> Vec<String> {
 }
 
 #[test]
-fn a_row_of_another_width_is_refused_or_warned_of() {
+fn a_row_of_another_width_or_without_an_end_is_refused() {
     let (names, numbers) = (table("id", "name"), table("1", "2"));
     let skips = Table { skip_header: true, ..numbers.clone() };
-    let refused = "2: the row has 4 cells, but the header has 3: put quotes around";
-    for (text, table, last) in [
-        ("id,name,mail\n1,Lee, Ann,a@b\n", &names, refused),
-        ("id,name,mail\n1,Lee, Ann,a@b\n", &skips, refused),
-        ("id,name,mail\n1,Lee, Ann,\n", &names, "2: Lee (the row has 4 cells"),
-        ("id,name,mail\n1,a@b\n", &names, "2: a@b (the row has 2 cells"),
-        ("1,Bo\n2,Lee, Ann\n", &numbers, "2: Lee (the row has 3 cells, but the first row has 2"),
-        ("id,name,mail\n1,A", &names, "2: A (the last row has no line end"),
-        ("key,value\n1,A", &Table::default(), "2: A (the last row has no line end"),
+    let none = Accept::default();
+    let all = Accept { uneven_rows: true, cut_off: true, ..none };
+    let surplus = "2: the row has 4 cells, but the header has 3: put quotes around";
+    for (text, table, refused, accepted) in [
+        ("id,name,mail\n1,Lee, Ann,a@b\n", &names, surplus, surplus),
+        ("id,name,mail\n1,Lee, Ann,a@b\n", &skips, surplus, surplus),
+        ("id,name,mail\n1,Lee, Ann,\n", &names, "--accept-uneven-rows", "2: Lee"),
+        ("id,name,mail\n1,a@b\n", &names, "--accept-uneven-rows", "2: a@b"),
+        ("1,Bo\n2,Lee, Ann\n", &numbers, "but the first row has 2", "2: Lee"),
+        ("id,name,mail\n1,A", &names, "--accept-cut-off", "2: A"),
+        ("key,value\n1,A", &Table::default(), "--accept-cut-off", "2: A"),
     ] {
-        let found = remarks(text, table).pop().unwrap();
-        assert!(found.starts_with(last), "{text}: {found}");
+        let found = [none, all].map(|accept| remarks(text, table, accept).pop().unwrap());
+        assert!(found[0].contains(refused) && found[1].starts_with(accepted), "{text}: {found:?}");
     }
-    assert_eq!(remarks("id,name,mail\n1,A,a@", &names), ["2: A"]);
-    assert_eq!(remarks("id,name\n1,\"A\"", &names), ["2: A"]);
-    assert_eq!(remarks("People\n1,A,x\n", &skips), ["2: A"]);
+    assert_eq!(remarks("id,name,mail\n1,A,a@", &names, none), ["2: A"]);
+    assert_eq!(remarks("id,name\n1,\"A\"", &names, none), ["2: A"]);
+    assert_eq!(remarks("People\n1,A,x\n", &skips, none), ["2: A"]);
     let expiring = Table { expires_column: Some(Column::Number(3)), ..numbers };
-    assert_eq!(remarks("1,A\n2,B,7\n", &expiring), ["1: A", "2: B"]);
+    assert_eq!(remarks("1,A\n2,B,7\n", &expiring, none), ["1: A", "2: B"]);
 }
 
 #[test]
-fn spaces_are_kept_unless_the_header_has_them_and_each_warning_comes_once() {
-    let names = table("id", "name");
-    let kept = remarks("id,name\n1, A\n2,B \n3,C,\n", &names);
-    assert_eq!(kept[..2], ["2:  A (spaces around a field are kept, as in ' A')", "3: B "]);
-    assert!(kept[2].contains("3 cells"), "{kept:?}");
-    let removed = remarks("id, name\n1, A \n , \n2, \" B\"\n", &names);
-    assert!(removed[0].starts_with("2: A (spaces around fields are removed"), "{removed:?}");
-    assert_eq!(removed[1..], ["4:  B"]);
-}
-
-#[test]
-fn a_record_above_the_header_is_noticed() {
-    for (text, line) in [("a,1\nkey,value\nb,2\n", Some(1)), ("Title,\nkey,value\nb,2\n", None)] {
-        let layout = detect_layout(text.as_bytes(), Path::new("a.csv"), None, &Table::default());
-        assert_eq!(layout.unwrap().skipped_line, line, "{text}");
-    }
+fn spaces_are_removed_only_on_request_and_each_warning_comes_once() {
+    let (names, none) = (table("id", "name"), Accept::default());
+    let kept = remarks("id,name\n1, A\n2,B \n", &names, none);
+    assert_eq!(kept, ["2:  A (spaces around a field are kept, as in ' A')", "3: B "]);
+    let padded = "id, name\n1, A \n , \n2, \" B\"\n";
+    assert!(remarks(padded, &names, none)[0].contains("--accept-trimming"));
+    assert_eq!(remarks(padded, &names, Accept { trimming: true, ..none }), ["2: A", "4:  B"]);
 }
 
 #[test]
@@ -268,7 +277,11 @@ fn a_row_of_totals_causes_a_warning() {
         ("Totalizer,9,7", false),
         ("a,9,sum", false),
     ] {
-        let found = remarks(&format!("name,id,pay\nAda,1,7\n{text}\n"), &table("id", "pay"));
+        let found = remarks(
+            &format!("name,id,pay\nAda,1,7\n{text}\n"),
+            &table("id", "pay"),
+            Accept::default(),
+        );
         assert_eq!(found[1].contains("sums up the others"), warns, "{found:?}");
     }
 }
@@ -301,7 +314,9 @@ fn any_export_is_read_back_under_any_name() {
                 let text = write(format, key, value, expiry).repeat(2);
                 let has_column = format == RecordFormat::Tsv && expiry.is_some();
                 let expires_column = has_column.then_some(Column::Number(3));
-                let flags = Table { expires_column, ..Table::default() };
+                let is_escaped = format == RecordFormat::Tsv && text.contains('\\');
+                let escapes = is_escaped.then_some(Escapes::On);
+                let flags = Table { expires_column, escapes, ..Table::default() };
                 for name in ["-", "a.txt", "a.tsv", "a.json"].map(Path::new) {
                     let layout = detect_layout(text.as_bytes(), name, None, &flags).expect(&text);
                     assert_eq!(layout.format, format, "{text}");
