@@ -11,6 +11,7 @@ import (
 	"iter"
 	"log/slog"
 	"regexp"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -26,6 +27,9 @@ const (
 	watchedPollInterval = 2 * time.Second
 )
 
+// ErrLockLost is wrapped by the [ConditionFailed] of a lock's writes and release after its loss.
+var ErrLockLost = errors.New("coracle: the lock was lost")
+
 var holderID = regexp.MustCompile(`^[0-9a-fA-F]{32}:`)
 
 // Lock is an acquired lock or a won election. The client renews it until it is released or lost.
@@ -40,6 +44,8 @@ type Lock struct {
 	end    context.CancelFunc
 	// isReliedOn says that a loss would be news: from the acquisition to the first loss or release.
 	isReliedOn atomic.Bool
+	// isReleasing says that the holder has begun a release.
+	isReleasing atomic.Bool
 
 	mu   sync.Mutex
 	sent time.Time // When the last successful write was first sent. Its TTL began no earlier.
@@ -248,14 +254,63 @@ func (l *Lock) Token() Version { return l.token }
 // released or changed hands, whatever the clocks show.
 func (l *Lock) Guard() Op { return Check(l.key, IfValue(l.value)).In(l.client.keyspace) }
 
-// Release frees the lock, even if the context has ended, so that it can be deferred. It fails with
-// [ConditionFailed] if the lock was lost. After any other error, the lock is left to expire.
+// Put is [Client.Put] in the lock's keyspace. See [Lock.Batch] for the guard.
+func (l *Lock) Put(ctx context.Context, key string, value []byte, options ...WriteOption) (Result, error) {
+	return l.Batch(ctx, Put(key, value, options...))
+}
+
+// Delete is [Client.Delete] in the lock's keyspace. See [Lock.Batch] for the guard.
+func (l *Lock) Delete(ctx context.Context, key string, options ...WriteOption) (Result, error) {
+	return l.Batch(ctx, Delete(key, options...))
+}
+
+// Batch applies operations together with [Lock.Guard]. Once the lock has passed on, it writes
+// nothing and fails with [ErrLockLost].
+func (l *Lock) Batch(ctx context.Context, ops ...Op) (Result, error) {
+	result, err := l.client.Batch(ctx, append(slices.Clip(ops), l.Guard())...)
+	if len(result.Ops) <= len(ops) {
+		return result, err
+	}
+	if result.Ops[len(ops)].ConditionFailed {
+		err = l.loss("is no longer held, so nothing was written: acquire it again")
+	}
+	result.Ops = result.Ops[:len(ops)]
+	return result, err
+}
+
+// Run calls work with a context that also ends with the lock, and then releases the lock. It
+// returns the error of work, joined with [ErrLockLost] if the lock was lost.
+func (l *Lock) Run(ctx context.Context, work func(context.Context) error) (err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(l.ctx, cancel)()
+	defer func() {
+		// After any other error, the lock was held to the end of the work.
+		if released := l.Release(ctx); errors.Is(released, ErrLockLost) {
+			err = errors.Join(err, released)
+		}
+	}()
+	return work(ctx)
+}
+
+// Release frees the lock, even if the context has ended. It fails with [ErrLockLost] if the lock was
+// lost, so prefer [Lock.Run] to deferring it. After any other error, the lock is left to expire.
 func (l *Lock) Release(ctx context.Context) error {
-	wasReliedOn := l.IsHeld() && l.isReliedOn.Swap(false)
+	isFirst, wasHeld := !l.isReleasing.Swap(true), l.IsHeld()
+	wasReliedOn := wasHeld && l.isReliedOn.Swap(false)
 	l.end()
 	_, err := l.client.Delete(withoutSpans(context.WithoutCancel(ctx)), l.key, IfValue(l.value))
-	if wasReliedOn && errors.Is(err, ConditionFailed) {
+	if !isFirst || wasHeld && !errors.Is(err, ConditionFailed) {
+		return err
+	}
+	if wasReliedOn {
 		l.warnOfLoss() // A deferred call drops the error.
 	}
+	return l.loss("was lost before its release, so another holder may have had it: check what the work did meanwhile")
+}
+
+func (l *Lock) loss(text string) error {
+	err := refusal(ConditionFailed, "the lock %q %s", l.key, text)
+	err.cause = ErrLockLost
 	return err
 }

@@ -97,10 +97,12 @@ func runExamples(seeds string) {
 	}
 
 	lock := must(kv.Lock(ctx, "report", 30*time.Second))
-	defer lock.Release(ctx)
-	must(kv.Batch(lock.Context(), lock.Guard(), coracle.Put("report/today", []byte("done"))))
+	check(lock.Run(ctx, func(ctx context.Context) error { // Releases the lock at the end.
+		_, err := lock.Put(ctx, "report/today", []byte("done")) // Also Delete and Batch.
+		return err
+	}))
 
 	office := must(kv.Campaign(ctx, "scheduler", []byte("10.0.0.7:80"), 30*time.Second))
-	defer office.Release(ctx)
 	fmt.Println(string(must(kv.Leader(ctx, "scheduler"))), office.Token())
+	check(office.Release(ctx))
 }

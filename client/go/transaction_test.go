@@ -154,6 +154,19 @@ func testALostLockIsLogged(t *testing.T, kv *coracle.Client, _ *coracletest.Node
 	eventually(t, "the warning", func() bool { return logged.Load() > 1 })
 	fails(t, renewed.Release(ctx), coracle.ConditionFailed)
 	equal(t, logged.Load(), 2)
+
+	check(must(kv.Lock(ctx, "guard", time.Hour)).Run(ctx, func(context.Context) error { return nil }))
+	lock, own := must(kv.Lock(ctx, "guard", time.Hour)), errors.New("sold out")
+	err := lock.Run(ctx, func(ctx context.Context) error {
+		equal(t, len(must(lock.Put(ctx, "guarded", []byte("100"))).Ops), 1)
+		unmet := errorOf(lock.Put(ctx, "guarded", nil, coracle.IfAbsent()))
+		equal(t, errors.Is(unmet, coracle.ConditionFailed) && !errors.Is(unmet, coracle.ErrLockLost), true)
+		must(kv.Delete(ctx, "guard"))
+		fails(t, errorOf(lock.Delete(ctx, "guarded")), coracle.ErrLockLost)
+		return own
+	})
+	equal(t, errors.Is(err, own) && errors.Is(err, coracle.ErrLockLost), true)
+	equal(t, string(must(kv.Get(ctx, "guarded")).Value), "100")
 }
 
 func testSuspension(t *testing.T, _ *coracle.Client, node *coracletest.Node) {

@@ -4,16 +4,17 @@
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::answer::Version;
+use crate::answer::{BatchOutcome, Version};
 use crate::client::{Client, Keyspace};
 use crate::driver::TIMEOUT_MAX;
-use crate::error::Error;
-use crate::request::{CallContext, Operation};
+use crate::error::{Error, ErrorKind};
+use crate::request::{Batch, CallContext, Operation};
 
 mod claim;
 mod key_watch;
@@ -46,8 +47,8 @@ pub struct NamedLock {
 
 /// An acquired lock. The client renews it until it is released, dropped or lost.
 ///
-/// Dropping it releases it in the background, so call [`Lock::release`] before the process ends. A
-/// loss is also logged as a warning, through `tracing`.
+/// Write through it, and end the work with [`Lock::release`], which fails if it was lost. Dropping
+/// it releases it in the background. A loss is also logged as a warning, through `tracing`.
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
     claim: Arc<Claim>,
@@ -161,6 +162,31 @@ impl Lock {
         check.keyspace(&*self.claim.context.keyspace)
     }
 
+    /// Writes a key of the lock's keyspace, without a TTL. See [`Lock::batch`] for the guard.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
+        self.batch([Operation::put(key, value)]).await.map(drop)
+    }
+
+    /// Deletes a key of the lock's keyspace. See [`Lock::batch`] for the guard.
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), Error> {
+        self.batch([Operation::delete(key)]).await.map(drop)
+    }
+
+    /// Applies a batch together with [`Lock::guard`]. Once the lock has passed on, it writes nothing
+    /// and fails with [`ErrorKind::ConditionFailed`]. The caller's own conditions cause no error.
+    pub async fn batch(
+        &self,
+        operations: impl IntoIterator<Item = Operation>,
+    ) -> Result<BatchOutcome, Error> {
+        let operations = operations.into_iter().chain([self.guard()]);
+        let batch = Batch::new(self.claim.context.clone(), operations);
+        let mut outcome = batch.await?;
+        if outcome.results.pop().is_some_and(|guard| guard.condition_failed) {
+            return Err(self.loss("is no longer held, so nothing was written: acquire it again"));
+        }
+        Ok(outcome)
+    }
+
     /// Returns whether the lock is still held, without asking the cluster. It turns false for good
     /// on release, when a renewal is refused, when the client is closed, and 99 % of the TTL less
     /// 2 s after the last successful renewal was first sent.
@@ -173,10 +199,25 @@ impl Lock {
         self.claim.ended.clone().cancelled_owned()
     }
 
-    /// Releases the lock. Returns false if it had expired, changed hands or been released. After an
-    /// error the lock is no longer renewed, and is free after its TTL at the latest.
+    /// Releases the lock. Fails with [`ErrorKind::ConditionFailed`] if it was lost, and returns
+    /// false if it had been released. After an error the lock is no longer renewed, and is free
+    /// after its TTL at the latest.
     pub async fn release(&self) -> Result<bool, Error> {
-        self.claim.release().await
+        let is_first = !self.claim.is_releasing.swap(true, Ordering::Relaxed);
+        let was_held = self.is_held();
+        let released = self.claim.release().await;
+        if is_first && (!was_held || matches!(released, Ok(false))) {
+            return Err(self.loss(
+                "was lost before its release, so another holder may have had it: check what the \
+                 work did meanwhile, and write through the lock, as with Lock::put",
+            ));
+        }
+        released
+    }
+
+    fn loss(&self, text: &str) -> Error {
+        let message = format!("the lock \"{}\" {text}", self.name().escape_ascii());
+        Error::unsent(ErrorKind::ConditionFailed, message)
     }
 }
 

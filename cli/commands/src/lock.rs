@@ -23,7 +23,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Keyspace, Lock};
+use coracle_client::{ErrorKind, Keyspace, Lock};
 use futures_util::future::LocalBoxFuture;
 use rustix::process::{Signal, setsid};
 use tokio::signal::unix::{self, SignalKind};
@@ -125,8 +125,11 @@ async fn hold(args: LockArgs, global: &Global, output: &Output) -> Result<ExitCo
     // A lost lock is gone or about to expire, and the cluster may not answer.
     let was_held = lock.is_held()
         && lock.release().await.unwrap_or_else(|error| {
-            output.note(&format!("{name} was not released, and is left to expire: {error}"));
-            true
+            let is_lost = error.kind() == ErrorKind::ConditionFailed;
+            if !is_lost {
+                output.note(&format!("{name} was not released, and is left to expire: {error}"));
+            }
+            !is_lost
         });
     let status = ended?;
     if !was_held {

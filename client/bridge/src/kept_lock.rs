@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coracle_client::{Error, Lock};
+use coracle_client::{Error, ErrorKind, Lock};
 use tokio::sync::Notify;
 
 /// An acquired lock, shared by the handle and the task that will release it.
@@ -38,9 +38,11 @@ impl KeptLock {
         if self.is_released.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let was_held = self.is_held();
-        let released = self.lock.release().await;
+        let released = match self.lock.release().await {
+            Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(false),
+            other => other,
+        };
         self.is_released.fetch_or(released.is_ok(), Ordering::Relaxed);
-        if was_held { released } else { Ok(false) }
+        released
     }
 }

@@ -9,7 +9,6 @@ use coracle_client::request::{Delete, Increment, Put};
 use coracle_client::scan::Scan;
 use coracle_client::subscription::{DeadLetter, NewSubscription};
 use coracle_client::{Admin, Client, ErrorKind, Keyspace, Outcome};
-use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::answer::Answer;
 use crate::deadline::Deadline;
@@ -32,16 +31,18 @@ pub(crate) async fn run(
         let value = match named.call.as_str() {
             "watch" | "subscribe" | "consume" => feed::open(caller, &keyspace, &named),
             "next" | "done" | "fail" | "extend" => feed::ask(caller, named).await,
-            "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "list" => {
-                on_keys(&keyspace, &named, deadline.explicit()).await
-            }
-            "snapshot" if ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name()) => {
+            "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "tryIncrement"
+            | "list" => on_keys(&keyspace, &named, deadline.explicit()).await,
+            "snapshot" if feed::is_default(&keyspace) => {
                 Ok(Value::Version(client.snapshot().await?.version()))
             }
             "snapshot" => Ok(Value::Version(keyspace.snapshot().await?.version())),
             "createKeyspace" => create_keyspace(client, &named).await,
             "createSubscription" | "removeSubscription" | "deadLetters" | "redeliver" => {
                 on_subscription(&keyspace, &named).await
+            }
+            "createQueue" if feed::is_default(&keyspace) => {
+                Ok(client.queue(named.text("name")).create().await.map(|()| Value::Null)?)
             }
             _ => on_queue(&keyspace, &named).await,
         };
@@ -72,11 +73,15 @@ async fn on_keys(
             let delete: Delete = set(keyspace.delete(key), timeout, Delete::timeout);
             Value::entry(delete.replaced().await?.previous)
         }
-        "incrementWithin" => {
+        call @ ("incrementWithin" | "tryIncrement") => {
             let min = named.counter("min").unwrap_or(i64::MIN);
             let max = named.counter("max").unwrap_or(i64::MAX);
             let increment = keyspace.increment(key, named.counter("by").unwrap_or(1));
             let increment = set(set(increment, ttl, Increment::ttl), timeout, Increment::timeout);
+            if call == "incrementWithin" {
+                let counter = increment.within(min..=max).await?;
+                return Ok(counter.map_or(Value::Null, |it| Value::Counter(it.value)));
+            }
             let counted = increment.try_within(min..=max).await?;
             Value::Record(vec![
                 ("applied", Value::Flag(counted.counter.is_some())),
@@ -143,7 +148,7 @@ async fn check_ring(admin: &Admin, keyspace: &str, wanted: &str) -> Result<(), F
 }
 
 async fn on_subscription(keyspace: &Keyspace, named: &Named) -> Result<Value, Failure> {
-    let subscription = keyspace.subscribe(named.text("name"));
+    let subscription = feed::subscription(keyspace, named);
     Ok(match named.call.as_str() {
         "createSubscription" => {
             let mut new = NewSubscription::new(keyspace.name()).prefix(named.bytes("prefix"));

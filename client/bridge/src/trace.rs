@@ -13,6 +13,7 @@ const NAMED: &[(&str, &str)] = &[
     ("getAndPut", "put"),
     ("getAndDelete", "delete"),
     ("incrementWithin", "write"),
+    ("tryIncrement", "write"),
     ("list", "scan"),
     ("snapshot", "snapshot"),
     ("enqueue", "enqueue"),

@@ -228,6 +228,8 @@ const RULES = {
   increment: rules({ ...CALL, ...COUNTER }),
   putOperation: rules({ ttlMs: positiveDuration, keepTtl: keptTtl, keyspace: text }, CONDITION),
   incrementOperation: rules({ ...COUNTER, ...BOUNDS, keyspace: text }, CONDITION),
+  putIn: rules({ ttlMs: positiveDuration, keepTtl: keptTtl }),
+  guardedPut: rules({ ...CALL, ttlMs: positiveDuration, keepTtl: keptTtl }),
   incrementIn: rules({ ...COUNTER, ...BOUNDS }),
   condition: rules({ keyspace: text }, CONDITION),
   scanIn: rules({ limit: SCAN.limit, reverse: flag, prefix: bound, start: bound, end: bound }),

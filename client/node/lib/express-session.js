@@ -1,7 +1,6 @@
 // Stores the sessions of express-session.
 "use strict";
 
-const { setTimeout: pause } = require("node:timers/promises");
 const { Session, Store } = require("express-session");
 const {
   DURATION_MS_MAX,
@@ -12,7 +11,7 @@ const {
   text,
   withOptions,
 } = require("./checks.js");
-const { CoracleError, invalid } = require("./errors.js");
+const { invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 
 /** @import { SessionData } from "express-session" */
@@ -28,10 +27,6 @@ const { Keyspace } = require("./keyspace.js");
  */
 
 const DAY_MS = 86_400_000;
-/** Most attempts to save while other requests write first: about 12 s. Beyond: "Overloaded". */
-const SAVE_ATTEMPTS_MAX = 500;
-/** Longest pause between two attempts: several writes, so that few requests collide. */
-const PAUSE_MS_MAX = 50;
 const OPTIONS = rules({
   prefix: text,
   ttlMs: positiveDuration,
@@ -110,7 +105,7 @@ class SessionStore extends Store {
       if (ttlMs <= 0) {
         await this.#kv.delete(key);
       } else if (this.#storedAs.get(session) === id) {
-        await this.#replace(key, JSON.stringify(session), ttlMs);
+        await this.#kv.put(key, JSON.stringify(session), { ttlMs, ifPresent: true });
       } else {
         await this.#kv.put(key, JSON.stringify(session), { ttlMs });
         // A request may save its new session early, and again when it ends.
@@ -184,25 +179,6 @@ class SessionStore extends Store {
   clear(callback) {
     const { prefix } = this.#options;
     report(callback, async () => void (await this.#kv.deleteRange({ prefix })));
-  }
-
-  /**
-   * Writes a key only if it exists, for which the cluster has no condition.
-   * @param {string} key
-   * @param {string} value
-   * @param {number} ttlMs
-   */
-  async #replace(key, value, ttlMs) {
-    for (let attempt = 0; attempt < SAVE_ATTEMPTS_MAX; attempt += 1) {
-      const entry = await this.#kv.get(key);
-      if (!entry) return;
-      if ((await this.#kv.put(key, value, { ttlMs, ifVersion: entry.version })).applied) return;
-      await pause(Math.random() * Math.min(PAUSE_MS_MAX, 2 * 2 ** attempt));
-    }
-    const message =
-      `other requests wrote the session first, ${SAVE_ATTEMPTS_MAX} times in a row, so it was ` +
-      "not saved: set touchAfterMs, and resave: false";
-    throw new CoracleError({ kind: "Overloaded", message, outcome: "not_applied" });
   }
 
   /** @param {SessionData} session */

@@ -87,7 +87,7 @@ class Keyspace {
   }
 
   /**
-   * Reads many keys. Shards are read at different moments, unless `at` names a version.
+   * Reads many keys at one version, unless the consistency allows stale reads.
    * @param {Iterable<Key>} keys
    * @param {MultiGetOptions} [options]
    * @returns {Promise<(Entry | null)[]>} One result for each key, in order.
@@ -179,14 +179,15 @@ class Keyspace {
    * Waits for a lock, and renews it until it is released, even while the event loop is blocked.
    * Waiters have no order. The lock is not reentrant.
    * @example
-   * await using lock = await kv.lock("lock/report"); // or release() in a finally block
+   * const lock = await kv.lock("lock/report");
+   * await lock.run(() => lock.put("report", "done")); // rejects if the lock is lost
    * @param {Key} name The key that stores the lock. Use it for nothing else.
    * @param {LockOptions} [options]
    * @returns {Promise<Lock>}
    */
   async lock(name, options) {
     const fields = { kind: "lock", keyspace: this.#name, key: bytes(name, "the name") };
-    return acquire(this.#handle, withOptions(fields, options, RULES.lock));
+    return acquire(this.#handle, this, withOptions(fields, options, RULES.lock));
   }
 
   /**
@@ -197,7 +198,7 @@ class Keyspace {
    */
   async tryLock(name, options) {
     const fields = { kind: "tryLock", keyspace: this.#name, key: bytes(name, "the name") };
-    return acquire(this.#handle, withOptions(fields, options, RULES.lock));
+    return acquire(this.#handle, this, withOptions(fields, options, RULES.lock));
   }
 
   /**
@@ -208,7 +209,7 @@ class Keyspace {
    */
   election(name, options) {
     const fields = { keyspace: this.#name, key: own(bytes(name, "the name")) };
-    return new Election(this.#handle, withOptions(fields, options, RULES.expiry));
+    return new Election(this.#handle, this, withOptions(fields, options, RULES.expiry));
   }
 
   /**
@@ -236,7 +237,8 @@ class Keyspace {
 
   /**
    * Deletes every key of a range that is not written meanwhile. Unless `atomic`, it runs in steps.
-   * `timeoutMs` covers them all; without it, each step has the client's timeout.
+   * `timeoutMs` covers them all; without it, each step has the client's timeout. The range needs a
+   * prefix, both bounds, or `all: true`.
    * @example
    * await kv.deleteRange({ prefix: "cache/" });
    * @param {DeleteRangeOptions} options
@@ -303,11 +305,15 @@ class Keyspace {
    * @returns {Promise<number | null>} The new value; null if nothing changed.
    */
   async incrementWithin(key, by, options) {
-    return (await this.tryIncrement(key, by, options)).value;
+    const fields = incrementFields(by === undefined ? 1 : by, options, RULES.incrementWithin);
+    fields.key = bytes(key, "the key");
+    const sum = await this.#named("incrementWithin", fields, true);
+    return sum === null ? null : exact(sum);
   }
 
   /**
-   * Adds like `incrementWithin`, and also returns the key's expiry, as a rate limiter needs.
+   * Adds like `incrementWithin`, and also returns the key's expiry, as a rate limiter needs. A key
+   * without an expiry gets `ttlMs` too, even if nothing is added, so a limit always ends.
    * @example
    * const { applied, expiresAtMs } = await kv.tryIncrement(ip, { max: 100, ttlMs: 60_000 });
    * @param {Key} key
@@ -318,7 +324,7 @@ class Keyspace {
   async tryIncrement(key, by = 1, options) {
     const fields = incrementFields(by, options, RULES.incrementWithin);
     fields.key = bytes(key, "the key");
-    const counted = await this.#named("incrementWithin", fields, true);
+    const counted = await this.#named("tryIncrement", fields, true);
     if (counted.applied) exact(counted.value);
     return counted;
   }
@@ -469,8 +475,11 @@ function exact(counter) {
  */
 function rangeFields(kind, options) {
   const fields = withOptions({ kind }, options, RULES.deleteRange);
-  if (!(fields.all || fields.prefix?.length || fields.start?.length || "end" in fields)) {
-    throw invalid("this would delete the whole keyspace: give prefix, start or end, or all: true");
+  if (!(fields.all || fields.prefix?.length || (fields.start?.length && "end" in fields))) {
+    throw invalid(
+      "a delete-range needs a prefix, or both start and end, none of them empty: pass all: true " +
+        "to delete a range that is open, or the whole keyspace",
+    );
   }
   return fields;
 }

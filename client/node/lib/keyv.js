@@ -6,8 +6,6 @@ const { DURATION_MS_MAX, rules, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 
-/** Conditional deletes of a key that keeps changing. After them the delete is unconditional. */
-const DELETE_ATTEMPTS_MAX = 8;
 const OPTIONS = rules({ prefix: text });
 
 /**
@@ -73,15 +71,7 @@ class KeyvCoracle extends EventEmitter {
    * @returns {Promise<boolean>} Whether it existed.
    */
   async delete(key) {
-    const stored = this.#start() + key;
-    let entry = await this.#kv.get(stored, { consistency: "linearizable" });
-    for (let attempt = 0; entry; attempt += 1) {
-      const condition = attempt < DELETE_ATTEMPTS_MAX ? { ifVersion: entry.version } : {};
-      const { applied, current } = await this.#kv.delete(stored, condition);
-      if (applied) return true;
-      entry = current;
-    }
-    return false;
+    return (await this.#kv.delete(this.#start() + key, { ifPresent: true })).applied;
   }
 
   /**

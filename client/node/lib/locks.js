@@ -1,14 +1,20 @@
 // Defines named locks and elections. The native module keeps and renews the locks.
 "use strict";
 
-const { RULES, storable, withOptions } = require("./checks.js");
+const { RULES, list, storable, withOptions } = require("./checks.js");
 const { CoracleError } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
-const { Check } = require("./operations.js");
+const { Check, Delete, Put } = require("./operations.js");
 
 /** @import { Fields } from "./checks.js" */
+/** @import { Keyspace } from "./keyspace.js" */
 /** @import { Handle } from "./native.js" */
-/** @import { CallOptions, Value, WaitOptions } from "./options.js" */
+/** @import { Operation } from "./operations.js" */
+/** @import { CallOptions, Expiry, KeepTtl, Key, Value, WaitOptions } from "./options.js" */
+/** @import { BatchResult } from "./results.js" */
+
+/** The `reason` of the error that reports a lost lock. */
+const LOCK_LOST = "LOCK_LOST";
 
 /** An acquired lock. It is renewed until it is released, its client closes or the program ends. */
 class Lock {
@@ -22,7 +28,7 @@ class Lock {
    * Not for applications: use `lock()` or `campaign()`.
    * @param {Handle} handle
    * @param {{ number: number, token: string, key: Buffer, value: Buffer }} grant
-   * @param {string} keyspace
+   * @param {Keyspace} keyspace
    */
   constructor(handle, grant, keyspace) {
     this.#keyspace = keyspace;
@@ -63,7 +69,63 @@ class Lock {
    * @returns {Check}
    */
   guard() {
-    return new Check(this.#grant.key, { ifValue: this.#grant.value, keyspace: this.#keyspace });
+    const { key, value } = this.#grant;
+    return new Check(key, { ifValue: value, keyspace: this.#keyspace.name });
+  }
+
+  /**
+   * Writes a value in the lock's keyspace. See `batch` for the guard.
+   * @param {Key} key
+   * @param {Value} value
+   * @param {CallOptions & Expiry & KeepTtl} [options]
+   * @returns {Promise<BatchResult>}
+   */
+  async put(key, value, options) {
+    const { ttlMs, keepTtl, ...call } = withOptions({}, options, RULES.guardedPut);
+    return this.batch([new Put(key, value, { ttlMs, keepTtl })], call);
+  }
+
+  /**
+   * Deletes a key in the lock's keyspace. See `batch` for the guard.
+   * @param {Key} key
+   * @param {CallOptions} [options]
+   * @returns {Promise<BatchResult>}
+   */
+  async delete(key, options) {
+    return this.batch([new Delete(key)], options);
+  }
+
+  /**
+   * Applies a batch together with the lock's `guard()`. Once the lock has passed on, it writes
+   * nothing, and rejects with "ConditionFailed" and the reason "LOCK_LOST".
+   * @param {Iterable<Operation>} operations
+   * @param {CallOptions} [options]
+   * @returns {Promise<BatchResult>}
+   */
+  async batch(operations, options) {
+    const own = /** @type {Operation[]} */ (list(operations, "the operations"));
+    const result = await this.#keyspace.batch([...own, this.guard()], options);
+    if (!result.results.pop()?.conditionFailed) return result;
+    throw this.#loss("is no longer held, so nothing was written: acquire it, and repeat the work");
+  }
+
+  /**
+   * Runs a function, releases the lock, and returns the function's result. Rejects with the
+   * function's error, or else like `release` if the lock was lost.
+   * @template T
+   * @param {(lock: Lock) => T | PromiseLike<T>} work
+   * @returns {Promise<T>}
+   */
+  async run(work) {
+    let result;
+    try {
+      result = await work(this);
+    } catch (error) {
+      await this.release().catch(() => {});
+      throw error;
+    }
+    await this.#endBlock();
+    return result;
   }
 
   /**
@@ -77,25 +139,22 @@ class Lock {
   }
 
   /**
-   * Releases the lock. One that was lost causes a process warning. If this rejects, the lock
-   * expires after its TTL.
-   * @returns {Promise<boolean>} Whether it was still held.
+   * Releases the lock. If it was lost, this rejects with "ConditionFailed" and the reason
+   * "LOCK_LOST". After any other error, the lock expires after its TTL.
+   * @returns {Promise<boolean>} False if it had been released, or its client closed.
    */
   async release() {
     if (this.#isReleasing) return false;
     this.#isReleasing = true;
-    const { number, key, token } = this.#grant;
+    const { number, token } = this.#grant;
     this.#end("has been released");
     try {
       const wasHeld = unwrap(await mailbox().send(this.#handle, { kind: "release", number }, true));
-      // Only a warning, because programs for 0.3.0 expect no rejection here.
-      if (wasHeld === false) {
-        process.emitWarning(
-          `the lock ${JSON.stringify(key.toString())} with the token ${token} was lost before ` +
-            "its release: another holder may have had it, so check that your work took effect",
-        );
-      }
-      return wasHeld === true;
+      if (wasHeld !== false) return wasHeld === true;
+      throw this.#loss(
+        `with the token ${token} was lost before its release, so another holder may have had it: ` +
+          "check what the work did meanwhile, and write through the lock, as in lock.put(key, value)",
+      );
     } catch (error) {
       if (Object(error).kind !== "Closed") throw error;
       return false;
@@ -105,11 +164,24 @@ class Lock {
   }
 
   /**
-   * Releases the lock for `await using`. It never rejects, which would hide the work's result.
+   * Releases the lock for `await using`. It rejects only if the lock was lost.
    * @returns {Promise<void>}
    */
   async [Symbol.asyncDispose]() {
-    await this.release().catch(() => {});
+    await this.#endBlock();
+  }
+
+  /** Ignores other errors than a loss: the lock was held to the end, and its TTL frees it. */
+  async #endBlock() {
+    await this.release().catch((error) => {
+      if (error.reason === LOCK_LOST) throw error;
+    });
+  }
+
+  /** @param {string} text */
+  #loss(text) {
+    const message = `the lock ${JSON.stringify(this.#grant.key.toString())} ${text}`;
+    return new CoracleError({ kind: "ConditionFailed", reason: LOCK_LOST, message });
   }
 
   /** @param {string} state */
@@ -123,15 +195,18 @@ class Lock {
 /** An election. Its leader holds a lock that carries a value. */
 class Election {
   #handle;
+  #keyspace;
   #fields;
 
   /**
    * Not for applications: use `election()`.
    * @param {Handle} handle
+   * @param {Keyspace} keyspace
    * @param {Fields} fields
    */
-  constructor(handle, fields) {
+  constructor(handle, keyspace, fields) {
     this.#handle = handle;
+    this.#keyspace = keyspace;
     this.#fields = fields;
   }
 
@@ -143,7 +218,7 @@ class Election {
    */
   async campaign(value, options) {
     const fields = { ...this.#fields, kind: "lock", value: storable(value, "the value") };
-    return acquire(this.#handle, withOptions(fields, options, RULES.call));
+    return acquire(this.#handle, this.#keyspace, withOptions(fields, options, RULES.call));
   }
 
   /**
@@ -175,14 +250,15 @@ class Election {
 /**
  * Makes a call that acquires a lock.
  * @param {Handle} handle
+ * @param {Keyspace} keyspace
  * @param {Fields} fields
  * @returns {Promise<any>} The lock. Null only if the call does not wait.
  */
-async function acquire(handle, fields) {
+async function acquire(handle, keyspace, fields) {
   mailbox().releaseLocksAtExit();
   // An abort gives the lock up, so it leaves no unknown outcome.
   const grant = unwrap(await mailbox().send(handle, fields, false));
-  return grant && new Lock(handle, grant, fields.keyspace);
+  return grant && new Lock(handle, grant, keyspace);
 }
 
 module.exports = { Election, Lock, acquire };

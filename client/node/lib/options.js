@@ -92,7 +92,7 @@
 /**
  * The form of a delete-range.
  * @typedef {object} DeleteShape
- * @property {boolean | undefined} [all] Must be true to delete the whole keyspace.
+ * @property {boolean | undefined} [all] Allows a range that is open. Alone, it selects every key.
  * @property {boolean | undefined} [atomic] Delete up to 10,000 keys of one entity at one version.
  * @property {number | undefined} [stepKeys] Keys that one step deletes on a shard. Default 1,000.
  * @property {string | null | undefined} [resume] The `resumeToken` of a step of an equal call.
@@ -150,7 +150,8 @@
  * @property {string | undefined} [entity] The part of a key that selects its shard: "whole"
  *   (default), "delimiter:/" or "prefix:8".
  * @property {number | undefined} [historyMs] How long old versions stay readable.
- * @property {string | undefined} [ring] The ring that holds its keys, in a cluster with several.
+ * @property {string | undefined} [ring] The ring that holds its keys. A new keyspace needs it if
+ *   there are several.
  */
 
 /**
@@ -165,9 +166,11 @@
 /**
  * The attempts at a task or a change.
  * @typedef {object} Retries
- * @property {number | undefined} [attempts] Attempts after which it is dead. Default 10.
+ * @property {number | undefined} [attempts] Attempts after which it is dead. By default a task has
+ *   100, which last for seven hours, and a change has no limit.
  * @property {number | undefined} [backoffMinMs] First wait, which then doubles. Default 100.
- * @property {number | undefined} [backoffMaxMs] Longest wait. Default 30,000.
+ * @property {number | undefined} [backoffMaxMs] Longest wait. Default 300,000 for a task, and
+ *   30,000 for a change.
  */
 
 /**
@@ -181,8 +184,9 @@
  * Options of a subscription's member.
  * @typedef {object} MemberOptions
  * @property {AbortSignal | undefined} [signal] Ends the loop, which rejects with "Aborted".
- * @property {((gap: import("./results.js").Gap) => void) | undefined} [onGap] Called, and not
- *   awaited, if changes were lost. Without it, a gap ends the loop with "VersionGone".
+ * @property {((gap: import("./results.js").Gap) => unknown) | undefined} [onGap] Called and
+ *   awaited if changes were lost. The gap comes again unless it succeeds. Without it, a gap ends
+ *   the loop with "VersionGone".
  */
 
 /**

@@ -33,6 +33,7 @@ const OPERATIONS = new Map([
   ["getAndPut", "put"],
   ["getAndDelete", "delete"],
   ["incrementWithin", "write"],
+  ["tryIncrement", "write"],
   ["list", "scan"],
   ["snapshot", "snapshot"],
   ["enqueue", "enqueue"],

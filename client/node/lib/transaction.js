@@ -4,16 +4,17 @@
 
 // Not the global, which a test's fake timers replace.
 const { setImmediate } = require("node:timers/promises");
+const { isGeneratorObject } = require("node:util").types;
 const { RULES, bytes, list, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
-const { Check, Delete, Operation, Push, Put } = require("./operations.js");
+const { Check, Delete, Operation, Push, Put, Touch } = require("./operations.js");
 const { incrementFields, operationFields } = require("./operations.js");
 
 /** @import { Fields } from "./checks.js" */
 /** @import { Handle } from "./native.js" */
 /** @import { Bounds, CounterExpiry, Delay } from "./options.js" */
-/** @import { Expiry, Key, Range, ScanShape, Value } from "./options.js" */
+/** @import { Expiry, KeepTtl, Key, Range, ScanShape, Value } from "./options.js" */
 /** @import { Entry, KeyValue } from "./results.js" */
 
 /** One run of a function. Its writes travel with its next call. */
@@ -151,14 +152,25 @@ class Transaction {
   }
 
   /**
-   * Writes a value at the commit, and replaces the key's time to live.
+   * Writes a value at the commit, and replaces the key's time to live unless `keepTtl` is set.
    * @param {Key} key
    * @param {Value} value
-   * @param {Expiry} [options]
+   * @param {Expiry & KeepTtl} [options]
    * @returns {void}
    */
   put(key, value, options) {
-    this.#run.add(this.#keyspace, new Put(key, value, withOptions({}, options, RULES.expiry)));
+    this.#run.add(this.#keyspace, new Put(key, value, withOptions({}, options, RULES.putIn)));
+  }
+
+  /**
+   * Sets a key's time to live at the commit. If the key is absent then, `transact` rejects with
+   * "ConditionFailed".
+   * @param {Key} key
+   * @param {number | null} ttlMs Null removes the expiry.
+   * @returns {void}
+   */
+  touch(key, ttlMs) {
+    this.#run.add(this.#keyspace, new Touch(key, ttlMs));
   }
 
   /**
@@ -224,6 +236,12 @@ async function transact(handle, begin, body) {
       let result;
       try {
         result = await body(new Transaction(run, begin.keyspace));
+        if (isGeneratorObject(result)) {
+          throw invalid(
+            "transact does not iterate over a generator, so nothing was written: return an array " +
+              "instead of yielding",
+          );
+        }
         await run.refuseOpenReads();
       } catch (error) {
         if (await run.finish(true)) continue;

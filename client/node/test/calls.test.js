@@ -106,6 +106,10 @@ test("mistaken arguments are refused before anything is written", async (t) => {
     [() => kv.deleteRange({ prefix: undefined, end: "b" }), /is undefined/],
     [() => kv.deleteRange({ prefix: "" }), /whole keyspace/],
     [() => kv.deleteRange(), /whole keyspace/],
+    [() => kv.deleteRange({ start: "cache/" }), /all: true/],
+    [() => kv.deleteRange({ start: "", end: "b" }), /all: true/],
+    [() => kv.transact(function* () {}), /return an array/],
+    [() => kv.transact(async function* () {}), /return an array/],
     [() => kv.takeIn("not a mark"), /mark/],
     [async () => new Client(undefined), /seeds/],
     [async () => new Client(""), /seed/],
@@ -191,6 +195,7 @@ test("scans and deletes cover their range, and resume", async (t) => {
   const steps = await collect(kv.deleteRangeSteps({ prefix: "k/", resume: first.resumeToken }));
   assert.equal(steps.at(-1).resumeToken, null);
   assert.deepEqual(await scanned(kv), ["k/later", "other"]);
+  assert.equal((await kv.deleteRange({ start: "zz", all: true })).deleted, 0);
   assert.equal((await kv.deleteRange({ all: true })).deleted, 2);
 });
 

@@ -19,6 +19,15 @@ test("an increment returns the expiry, even if it is refused", async (t) => {
   assert.equal((await add()).current.expiresAtMs, expiresAtMs);
 });
 
+test("a limit always ends, but a stock does not", async (t) => {
+  const { kv } = inMemory(t);
+  await kv.batch([new Increment("rate"), new Increment("stock")]);
+  const refused = await kv.tryIncrement("rate", { max: 1, ttlMs: 60_000 });
+  assert.ok(!refused.applied && refused.expiresAtMs && (await kv.get("rate")).expiresAtMs);
+  assert.equal(await kv.incrementWithin("stock", -1, { min: 0, ttlMs: 60_000 }), 0);
+  assert.equal((await kv.get("stock")).expiresAtMs, null);
+});
+
 test("a transaction increments, and pushes with a delay", async (t) => {
   const { kv } = inMemory(t);
   await kv.queue("mails").create();

@@ -116,10 +116,9 @@ test("a running request does not bring back a session that has ended", async (t)
   }
 });
 
-test("a save loses against a logout between its read and its write, not a touch", async (t) => {
+test("a save loses against a logout since its session was read, but not against a touch", async (t) => {
   const { kv } = inMemory(t);
   const store = sessions(kv);
-  const { get } = Keyspace.prototype;
   const changes = [
     [() => store.destroy("a"), undefined],
     [() => store.touch("a", session("old", 5)), "new"],
@@ -127,14 +126,8 @@ test("a save loses against a logout between its read and its write, not a touch"
   for (const [change, user] of changes) {
     await store.set("a", session("old", 1));
     const loaded = Object.assign(await store.get("a"), { user: "new" });
-    const read = t.mock.method(Keyspace.prototype, "get", async function (key) {
-      read.mock.restore();
-      const entry = await get.call(this, key);
-      await change();
-      return entry;
-    });
+    await change();
     await store.set("a", loaded);
-    assert.equal(read.mock.callCount(), 1);
     assert.equal((await store.get("a"))?.user, user);
   }
 });

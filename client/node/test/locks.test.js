@@ -4,7 +4,7 @@
 const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const { test } = require("node:test");
-const { Client, Put } = require("coracle-kv");
+const { Client, Increment, Put } = require("coracle-kv");
 const { inMemory, project, realNode, runModule, until } = require("./support.js");
 
 /** Returns a keyspace in memory whose entities end at a slash. */
@@ -71,9 +71,21 @@ test("a function that returns while it still reads commits nothing", async (t) =
   }
 });
 
+test("a transaction keeps and sets a time to live", async (t) => {
+  const kv = orders(t);
+  await kv.put("7/text", "helo", { ttlMs: 3_600_000 });
+  const { expiresAtMs } = await kv.get("7/text");
+  await kv.transact(async (tx) => tx.put("7/text", `${await tx.get("7/text")}!`, { keepTtl: true }));
+  const edited = await kv.get("7/text");
+  assert.deepEqual([edited.text, edited.expiresAtMs], ["helo!", expiresAtMs]);
+  await kv.transact((tx) => tx.touch("7/text", null));
+  assert.equal((await kv.get("7/text")).expiresAtMs, null);
+});
+
 test("a transaction spans keyspaces, scans and pushes", async (t) => {
   const { cluster, kv } = inMemory(t);
-  for (const name of ["orders", "queues"]) cluster.createKeyspace(name, { entity: "delimiter:/" });
+  cluster.createKeyspace("orders", { entity: "delimiter:/" });
+  await kv.queue("mails").create();
   await kv.keyspace("orders").put("7/a", 1);
   const texts = await kv.transact(async (tx) => {
     const shop = tx.keyspace("orders");
@@ -115,16 +127,36 @@ test("a lock is renewed while the event loop is blocked, and signals its loss", 
   assert.ok(!lock.isHeld);
 });
 
-test("a release tells whether the lock was held, and warns of a loss", async (t) => {
+test("a release rejects after a loss, but a block keeps its own error", async (t) => {
   const { kv } = inMemory(t);
-  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
   const held = await kv.lock("lock");
   assert.deepEqual(await Promise.all([held.release(), held.release()]), [true, false]);
-  assert.equal(warnings.calls.length, 0);
-  const lost = await kv.lock("lock", { ttlMs: 3_600_000 });
-  await kv.delete("lock");
-  assert.equal(await lost.release(), false);
-  assert.match(warnings.calls[0].arguments[0], /"lock" .* was lost/);
+  assert.equal(await (await kv.lock("lock")).run(() => 7), 7);
+  const own = new Error("sold out");
+  const loss = { kind: "ConditionFailed", reason: "LOCK_LOST", message: /"lock" .* was lost/ };
+  for (const [end, expected] of [
+    [(lock) => lock.release(), loss],
+    [(lock) => lock[Symbol.asyncDispose](), loss],
+    [(lock) => lock.run(() => 7), loss],
+    [(lock) => lock.run(() => Promise.reject(own)), own],
+  ]) {
+    const lock = await kv.lock("lock", { ttlMs: 3_600_000 });
+    await kv.delete("lock");
+    await assert.rejects(end(lock), expected);
+  }
+});
+
+test("a lock writes only while it is held", async (t) => {
+  const kv = orders(t);
+  const lock = await kv.lock("7/lock");
+  await lock.put("8/balance", 100, { ttlMs: 60_000, timeoutMs: 30_000 });
+  const { results } = await lock.batch([new Increment("8/balance", 10)]);
+  assert.deepEqual([results.length, results[0].counter], [1, 110]);
+  assert.equal((await lock.batch([new Put("8/balance", 0, { ifAbsent: true })])).applied, false);
+  await kv.delete("7/lock");
+  await assert.rejects(lock.put("8/balance", "stale"), { reason: "LOCK_LOST" });
+  await assert.rejects(lock.delete("8/balance"), { reason: "LOCK_LOST" });
+  assert.equal((await kv.get("8/balance")).text, "110");
 });
 
 test("a lock outlasts the garbage collection of its client", async (t) => {

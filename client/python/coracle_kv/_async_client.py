@@ -3,15 +3,7 @@
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import Any, Literal, Self, TypeVar, overload
 
-from ._base import (
-    BaseClient,
-    add_results,
-    batch_call,
-    batch_result,
-    cached_call,
-    key_list,
-    pipeline_calls,
-)
+from ._base import BaseClient, batch_call, batch_result, cached_call, key_list
 from ._described import Async, iterate_async, run_async
 from ._errors import CoracleError, note_earlier_steps
 from ._feed import Snapshot
@@ -19,6 +11,7 @@ from ._locks import AsyncElection, AsyncLock, PendingLock
 from ._mailboxes import answer, answer_all, close_if_unused
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
+from ._pipeline import Pipeline
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
 from ._scans import scan_items
@@ -88,7 +81,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
     ) -> list[Entry | None]:
         """Reads many keys, and returns their entries in the same order. See `get` for options.
 
-        Shards are read at different moments. For a consistent view, scan or pass `at`.
+        All keys are read at one version, unless the consistency allows stale reads.
         """
         options = (consistency, max_staleness, any_replica, at)
         return await answer(self._calls.multi_get(key_list(keys), options, timeout))
@@ -191,7 +184,8 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
     ) -> PendingLock:
         """Waits for a lock, and renews it until it is released, even while the program hangs.
 
-        Waiters have no order. The lock is not reentrant.
+        Waiters have no order. The lock is not reentrant. Write through the lock, as in `lock.put`,
+        so that nothing is written after its loss. Its block then raises `LockLostError`.
 
         Args:
             name: The key that stores the lock. Use it for nothing else.
@@ -239,17 +233,18 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
     ) -> list[Any]:
         """Sends writes of any keys concurrently, and returns their results in the order given.
 
-        The writes are not atomic, and are applied in no particular order.
+        The writes are not atomic. Those of one key are sent one after another, in the order given.
 
         Args:
             raise_on_error: Raises the first error. Its `outcome` is `"not_applied"` only if no
-                write was applied. If false, errors are returned among the results.
+                write was applied. If false, errors are returned among the results, and a write
+                that may yet be applied or repeated also fails the later ones of its key.
             timeout: The timeout of each write, counted from when it is sent.
         """
-        results: list[Any] = []
-        for calls in pipeline_calls(self._calls, operations, timeout):
-            add_results(results, await answer_all(calls), raise_on_error)
-        return results
+        pipeline = Pipeline(self._calls, operations, raise_on_error, timeout)
+        while calls := pipeline.next_calls():
+            pipeline.record(await answer_all(calls))
+        return pipeline.results
 
     async def scan(
         self,
@@ -319,15 +314,14 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
     ) -> DeletedRange:
         """Deletes the keys of a range that exist now and are not written meanwhile.
 
-        Name the range: `delete_range(prefix="cache/")`. `delete_range("cache/")` deletes that key
-        and every later one, whatever its prefix, and issues a `FutureWarning` first.
+        The range needs a prefix, as in `delete_range(prefix="cache/")`, both bounds, or `all=True`.
 
         Args:
             bounds: `start` and `end`, without their names.
             start: The first key of the range.
             end: The first key after the range.
             prefix: Restricts the range to keys that begin with it.
-            all: Selects the whole keyspace. Without it, a range that does so issues the warning.
+            all: Allows a range that is open at one end or both. Alone, it selects every key.
             atomic: Deletes at one version. The range must lie within one entity, and hold at most
                 10,000 keys.
             step_keys: The most keys that one step deletes on a shard; 1,000 by default.

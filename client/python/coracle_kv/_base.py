@@ -4,15 +4,12 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar
 
-from ._errors import CoracleError, InvalidArgumentError
+from ._errors import InvalidArgumentError
 from ._native import Call, Calls, Entry, Handle
 from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch, condition_of
-from ._results import BatchResult, OperationResult, Written
+from ._results import BatchResult, OperationResult
 from ._types import Consistency, Data, Duration
 
-# Limits the writes of a pipeline that are pending at once: one node's concurrency limit. Later
-# ones are sent when these have ended, so they do not spend their timeout in a queue.
-PIPELINE_PENDING_MAX = 1024
 # The attributes that a pickle leaves out.
 _CONNECTION_PARTS = ("_calls", "_handle", "_is_borrowed")
 
@@ -282,51 +279,3 @@ def batch_result(version: int | None, mark: str | None, parts: list[Any]) -> Bat
     results = [OperationResult(*part) for part in parts]
     current = next((result.current for result in results if result.condition_failed), None)
     return BatchResult(version is not None, version, mark, current, results)
-
-
-def pipeline_calls(
-    calls: Calls, operations: Iterable[Operation], timeout: object
-) -> list[list[Call[Any]]]:
-    """Prepares all writes, so that a wrong type sends none, in groups to send together."""
-    prepared = [_single_call(calls, operation, timeout) for operation in operations]
-    starts = range(0, len(prepared), PIPELINE_PENDING_MAX)
-    return [prepared[start : start + PIPELINE_PENDING_MAX] for start in starts]
-
-
-def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
-    if isinstance(operation, Put | Delete | Increment) and operation.keyspace is not None:
-        calls = calls.in_keyspace(operation.keyspace)
-    match operation:
-        case Put():
-            # `calls` has the keyspace. Naming it again would make the put a batch.
-            return calls.write((*batch_part(operation)[:-1], None), timeout)
-        case Delete():
-            return calls.delete(operation.key, condition_of(operation), timeout)
-        case Increment(min=None, max=None) if condition_of(operation) is None:
-            ttl, keep_ttl = operation.ttl, operation.keep_ttl
-            return calls.increment(operation.key, operation.by, ttl, keep_ttl, timeout)
-        case Increment() if condition_of(operation) is None:
-            raise TypeError("an Increment with bounds needs a batch")
-        case Increment() | Check():
-            raise TypeError("a Check, or an Increment with a condition, needs a batch")
-        case _:
-            found = type(operation).__name__
-            raise TypeError(f"a pipeline takes Put, Delete and Increment, not {found}")
-
-
-def add_results(results: list[Any], answers: list[Any], raise_on_error: bool) -> None:
-    """Adds the native answers of a pipeline's group to its results."""
-    results += (it if isinstance(it, int | CoracleError) else Written(*it) for it in answers)
-    error = next((answer for answer in answers if isinstance(answer, CoracleError)), None)
-    if error is None or not raise_on_error:
-        return
-    # The caller sees only this error, and would repeat the whole pipeline if it were safe to.
-    if len(results) > 1 and any(map(_may_be_applied, results)):
-        error.outcome, error.retryable = "unknown", False
-    raise error
-
-
-def _may_be_applied(result: Written | int | CoracleError) -> bool:
-    if isinstance(result, CoracleError):
-        return result.outcome != "not_applied"
-    return isinstance(result, int) or result.applied

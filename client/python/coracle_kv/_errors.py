@@ -78,6 +78,10 @@ class ConditionFailedError(CoracleError):
     kind = "ConditionFailed"
 
 
+class LockLostError(ConditionFailedError):
+    """A lock was lost before its release, so another holder may have had it."""
+
+
 class TransactionConflictError(CoracleError):
     """Other writers kept changing what a transaction read. The message names the keys."""
 

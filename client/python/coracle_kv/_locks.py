@@ -3,22 +3,25 @@
 import atexit
 import contextlib
 import os
-import warnings
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
 from typing import Any, Self, TypeAlias, cast
 
-from ._errors import ClosedError, CoracleError
+from ._base import batch_call, batch_result
+from ._described import Async, Blocking, Described, Mode, Steps
+from ._described import call as described
+from ._errors import ClosedError, CoracleError, LockLostError
 from ._mailboxes import answer, wait
 from ._native import Call, Calls, release_locks
-from ._operations import Check
+from ._operations import Check, Delete, Operation, Put
+from ._results import BatchResult, Written
 from ._types import Data, Duration
 
 # The token, the key and the stored value of a lock.
 _Grant: TypeAlias = tuple[int, bytes, bytes]
 
 
-class _BaseLock:
-    """The part of `Lock` and `AsyncLock` that makes no calls."""
+class _BaseLock(Described[Mode]):
+    """The part that `Lock` and `AsyncLock` share."""
 
     def __init__(self, calls: Calls, call: Call[Any], grant: _Grant) -> None:
         self._calls, self._call, self._process = calls, call, os.getpid()
@@ -42,20 +45,57 @@ class _BaseLock:
         """Returns a check that fails once the lock has passed on, for a batch or a transaction."""
         return Check(self._key, if_value=self._value, keyspace=self._calls.name)
 
+    @described
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        timeout: Duration | None = None,
+    ) -> Steps[Written]:
+        """Writes like `Client.put`, in the lock's keyspace. See `batch` for the guard."""
+        return self._guarded([Put(key, value, ttl=ttl, keep_ttl=keep_ttl)], timeout)
+
+    @described
+    def delete(self, key: Data, *, timeout: Duration | None = None) -> Steps[Written]:
+        """Deletes like `Client.delete`, in the lock's keyspace. See `batch` for the guard."""
+        return self._guarded([Delete(key)], timeout)
+
+    @described
+    def batch(
+        self, operations: Iterable[Operation], *, timeout: Duration | None = None
+    ) -> Steps[BatchResult]:
+        """Applies operations like `Client.batch`, together with the lock's `guard()`.
+
+        Raises `LockLostError`, and writes nothing, once the lock has passed on.
+        """
+        return self._guarded(operations, timeout)
+
+    def _guarded(self, operations: Iterable[Operation], timeout: object) -> Steps[BatchResult]:
+        result = batch_result(
+            *(yield batch_call(self._calls, [*operations, self.guard()], timeout))
+        )
+        if result.results.pop().condition_failed:
+            raise LockLostError(
+                f"the lock {self._key!r} is no longer held, so nothing was written: acquire it "
+                "again, and repeat the work"
+            )
+        return result
+
     def _begin_release(self) -> bool:
         """Returns whether this is the holder's first release, which alone makes a call."""
         was_releasing, self._is_releasing = self._is_releasing, True
         return not was_releasing and self._process == os.getpid()
 
     def _report(self, was_held: bool | None) -> bool:
-        """Warns of a loss. `None` stands for a lock that the program's exit has released."""
+        """Raises a loss. `None` stands for a lock that the program's exit has released."""
         if was_held is False:
-            # Only a warning, because programs for 0.3.0 expect no exception here.
-            warnings.warn(
-                f"the lock {self._key!r} with the token {self._token} was lost before its release: "
-                "another holder may have had it, so check that your work took effect",
-                RuntimeWarning,
-                stacklevel=4,
+            raise LockLostError(
+                f"the lock {self._key!r} with the token {self._token} was lost before its release, "
+                "so another holder may have had it: check what the work did meanwhile, and write "
+                "through the lock, as in lock.put(key, value)"
             )
         return bool(was_held)
 
@@ -67,12 +107,14 @@ class _BaseLock:
         raise TypeError("cannot pickle or copy a lock: pass its token or its guard()")
 
 
-class Lock(_BaseLock):
-    """An acquired lock. `with` releases it.
+class Lock(_BaseLock[Blocking]):
+    """An acquired lock. `with` releases it, and raises `LockLostError` if it was lost.
 
     It is renewed until it is released, its client is closed or the program ends, even if nothing
     refers to either. After a fork, only the parent holds it.
     """
+
+    _mode = Blocking
 
     def wait_lost(self, *, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns false if the timeout passes first."""
@@ -82,14 +124,10 @@ class Lock(_BaseLock):
         return True
 
     def release(self) -> bool:
-        """Releases the lock, and returns whether it was still held.
+        """Releases the lock. Returns false if it had been released, or its client closed.
 
-        A lock that was lost also causes a `RuntimeWarning`. If this call fails, the lock expires
-        after its TTL.
+        Raises `LockLostError` if it was lost. After any other error, it expires after its TTL.
         """
-        return self._release()
-
-    def _release(self) -> bool:
         if not self._begin_release():
             return False
         try:
@@ -102,14 +140,15 @@ class Lock(_BaseLock):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        # An error here would hide the result of the work, and the TTL frees the lock anyway.
-        with contextlib.suppress(CoracleError):
-            self._release()
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        with _ending_block(error):
+            self.release()
 
 
-class AsyncLock(_BaseLock):
+class AsyncLock(_BaseLock[Async]):
     """An acquired lock for asyncio. `async with` releases it. See `Lock`."""
+
+    _mode = Async
 
     async def wait_lost(self, *, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns false if the timeout passes first."""
@@ -119,10 +158,7 @@ class AsyncLock(_BaseLock):
         return True
 
     async def release(self) -> bool:
-        """Releases the lock, and returns whether it was still held. See `Lock.release`."""
-        return await self._release()
-
-    async def _release(self) -> bool:
+        """Releases the lock. See `Lock.release`."""
         if not self._begin_release():
             return False
         try:
@@ -135,9 +171,23 @@ class AsyncLock(_BaseLock):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
-        with contextlib.suppress(CoracleError):
-            await self._release()
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        with _ending_block(error):
+            await self.release()
+
+
+@contextlib.contextmanager
+def _ending_block(propagating: BaseException | None) -> Generator[None, None, None]:
+    """Encloses the release at the end of a block, whose own exception is never replaced."""
+    try:
+        yield
+    except LockLostError as lost:
+        if propagating is None:
+            raise
+        propagating.add_note(str(lost))
+    except CoracleError:
+        # The lock was held to the end of the work, and its TTL frees it.
+        pass
 
 
 class PendingLock(Coroutine[Any, Any, AsyncLock]):
@@ -170,8 +220,8 @@ class PendingLock(Coroutine[Any, Any, AsyncLock]):
         self._lock = await self._acquiring
         return self._lock
 
-    async def __aexit__(self, *exception: object) -> None:
-        await self._lock.__aexit__(*exception)
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._lock.__aexit__(kind, error, traceback)
 
 
 class Election:

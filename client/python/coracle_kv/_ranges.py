@@ -1,7 +1,6 @@
-"""Collects the range of a delete-range, and warns if it may hold more than the caller meant."""
+"""Collects the range of a delete-range, and refuses one that is open without `all=True`."""
 
-import warnings
-
+from ._errors import InvalidArgumentError
 from ._types import Data
 
 
@@ -19,21 +18,14 @@ def range_to_delete(
         raise TypeError("a delete-range takes one start and one end: pass them as start= and end=")
     start = bounds[0] if bounds else start
     end = bounds[1] if len(bounds) == 2 else end
-    if start is None and end is None and prefix is None:
-        if not whole:
-            raise TypeError("a delete-range needs start, end or prefix: all=True deletes all keys")
-        return None, None, ""
-    if end is None and not prefix:
-        if start and bounds:
-            _warn(
-                "a lone positional argument is the start of the range, so this deletes ALL LATER "
-                "KEYS, whatever their prefix: pass prefix=..., or start=... if you mean that"
-            )
-        elif not start and not whole:
-            _warn("an empty prefix or start deletes ALL KEYS: pass all=True if you mean that")
+    if bounds and end is None and not prefix:
+        raise InvalidArgumentError(
+            "a lone positional argument would delete every later key, whatever its prefix: pass "
+            "prefix=..., or start=... with all=True if you mean that"
+        )
+    if not (whole or prefix or (start and end is not None)):
+        raise InvalidArgumentError(
+            "a delete-range needs a prefix, or both start and end, none of them empty: pass "
+            "all=True to delete a range that is open, or the whole keyspace"
+        )
     return start, end, prefix
-
-
-def _warn(message: str) -> None:
-    # Python hides a DeprecationWarning by default. The level names the caller of the client.
-    warnings.warn(f"delete-range: {message}", FutureWarning, stacklevel=4)

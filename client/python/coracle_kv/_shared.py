@@ -82,7 +82,7 @@ class SharedCalls(Described[Mode]):
             entity: The part of a key that selects its shard: `whole`, `delimiter:/` or `prefix:8`.
                 An existing keyspace with another rule raises an error.
             history: How long old versions stay readable, if this call creates it.
-            ring: The ring that holds its keys, in a cluster with several; `default` by default.
+            ring: The ring that holds its keys. With several rings, a new keyspace must name one.
                 An existing keyspace in another ring than the named one raises an error.
             timeout: The timeout of the whole call. Without it, each step has the client's.
         """
@@ -138,7 +138,8 @@ class SharedCalls(Described[Mode]):
         """
         arguments: dict[str, object] = {"key": key, "by": by}
         adding = self._named("incrementWithin", timeout, arguments, min=min, max=max, ttl=ttl)
-        return Counted(*(yield adding)).value
+        total: int | None = yield adding
+        return total
 
     @call
     def try_increment(
@@ -153,10 +154,11 @@ class SharedCalls(Described[Mode]):
     ) -> Steps[Counted]:
         """Adds like `increment_within`, and also returns the key's expiry, as a rate limiter needs.
 
-        The result is false if nothing changed.
+        The result is false if nothing was added. Even then, a key without an expiry gets `ttl`, so
+        a limit always ends.
         """
         arguments: dict[str, object] = {"key": key, "by": by}
-        adding = self._named("incrementWithin", timeout, arguments, min=min, max=max, ttl=ttl)
+        adding = self._named("tryIncrement", timeout, arguments, min=min, max=max, ttl=ttl)
         return Counted(*(yield adding))
 
     @call

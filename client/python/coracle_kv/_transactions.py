@@ -5,13 +5,14 @@ import asyncio
 import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Generator, Iterable
+from types import FrameType
 from typing import Any, Self, TypeVar, cast
 
 from ._base import batch_part, key_list
 from ._errors import InvalidArgumentError
 from ._mailboxes import answer, wait
 from ._native import Call, Calls, Entry, Item
-from ._operations import Check, Delete, Increment, Operation, Push, Put
+from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch
 from ._types import Data, Duration
 
 T = TypeVar("T")
@@ -87,9 +88,18 @@ class _BaseTransaction:
         """Returns the same run for the keys of another keyspace."""
         return type(self)(self._run, self._calls.in_keyspace(name))
 
-    def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
-        """Writes a value at the commit. Without `ttl`, the key no longer expires."""
-        self._run.add(self._calls, Put(key, value, ttl=ttl))
+    def put(
+        self, key: Data, value: Data, *, ttl: Duration | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Writes a value at the commit. See `Client.put` for `ttl` and `keep_ttl`."""
+        self._run.add(self._calls, Put(key, value, ttl=ttl, keep_ttl=keep_ttl))
+
+    def touch(self, key: Data, ttl: Duration | None) -> None:
+        """Sets a key's TTL at the commit, or removes it with `None`.
+
+        If the key is absent then, `transact` raises `ConditionFailedError`.
+        """
+        self._run.add(self._calls, Touch(key, ttl))
 
     def delete(self, key: Data) -> None:
         """Deletes a key at the commit."""
@@ -199,6 +209,7 @@ def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object
             finally:
                 run.has_ended = True
             _refuse_coroutine(result)
+            _refuse_generator(result)
             if not wait(run.finish(has_failed=False)):
                 return result
     finally:
@@ -225,6 +236,7 @@ async def transact_async(
                 continue
             finally:
                 run.has_ended = True
+            _refuse_generator(result)
             if not await answer(run.finish(has_failed=False)):
                 return result
     finally:
@@ -238,7 +250,20 @@ def _refuse_coroutine(result: object) -> None:
         raise TypeError("Client.transact cannot await the function: use def, or an AsyncClient")
 
 
+def _refuse_generator(result: object) -> None:
+    """Does the same for a generator that holds the run. One over finished reads is a result."""
+    frame = getattr(result, "gi_frame", None) or getattr(result, "ag_frame", None)
+    if not isinstance(frame, FrameType):
+        return
+    if any(isinstance(local, _BaseTransaction) for local in frame.f_locals.values()):
+        raise TypeError(
+            "transact does not iterate over a generator, so nothing was written: return a list "
+            "instead of yielding"
+        )
+
+
 def _require_awaitable(result: Awaitable[T]) -> Awaitable[T]:
+    _refuse_generator(result)
     if not inspect.isawaitable(cast("object", result)):
         raise TypeError("AsyncClient.transact awaits the function: use async def")
     return result

@@ -1,11 +1,8 @@
 """Implements a Django cache backend, which also serves Django's cached sessions."""
 
-import asyncio
+import contextlib
 import pickle
-import random
-import time
-import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
@@ -14,9 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from ._async_client import AsyncClient
 from ._client import Client
-from ._errors import OverloadedError
+from ._errors import InvalidArgumentError
 from ._native import Entry
-from ._operations import Delete, Increment, Operation, Put
+from ._operations import Delete, Increment, Operation, Put, Touch
 from ._results import BatchResult
 from .testing import MemoryCluster
 
@@ -28,24 +25,13 @@ _COUNTERS = range(-(2**63), 2**63)
 # Fixed, so that processes with different versions of Python can share a cache.
 _PICKLE_PROTOCOL = 5
 
-# Most attempts of an update while other writers change the key first. The pauses then add up to
-# about 12 s, longer than a request should take. Beyond: `OverloadedError`.
-_ATTEMPTS_MAX = 500
-
-# Longest pause between two attempts, in seconds: several writes, so that few callers collide.
-_PAUSE_MAX = 0.05
-
 # Django reads these for backends that evict. Coracle does not.
 _IGNORED_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 
 _Clients: TypeAlias = tuple[Client, AsyncClient]
-_Update: TypeAlias = Callable[[str, Entry], Operation]
 
 # Django creates a backend for each thread and task. All with the same settings share these.
 _shared: dict[str, _Clients] = {}
-
-# Has no state that a fork could copy, or that the application has seeded.
-_rng = random.SystemRandom()
 
 
 class Cache(BaseCache):
@@ -161,8 +147,7 @@ class Cache(BaseCache):
         version: int | None = None,
     ) -> bool:
         """Sets a key only if it exists, and returns whether it did."""
-        update = _replace(_encode(value), self.get_backend_timeout(timeout))
-        return self._update(self._key(key, version), update) is not None
+        return self._client.batch([self._replace(key, value, timeout, version)]).applied
 
     async def areplace(
         self,
@@ -171,43 +156,44 @@ class Cache(BaseCache):
         timeout: float | None = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> bool:
-        update = _replace(_encode(value), self.get_backend_timeout(timeout))
-        return await self._aupdate(self._key(key, version), update) is not None
+        replace = self._replace(key, value, timeout, version)
+        return (await self._async_client.batch([replace])).applied
 
     def touch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        update = _touch(self.get_backend_timeout(timeout))
-        return self._update(self._key(key, version), update) is not None
+        return self._client.batch([self._touch(key, timeout, version)]).applied
 
     async def atouch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        update = _touch(self.get_backend_timeout(timeout))
-        return await self._aupdate(self._key(key, version), update) is not None
+        return (await self._async_client.batch([self._touch(key, timeout, version)])).applied
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Adds to an integer and keeps its timeout. Raises `ValueError` if the key is absent.
-
-        Concurrent calls on one key take turns. For a busy counter use `Client.increment`.
-        """
-        return _counter(key, self._update(self._key(key, version), _increment(delta)))
+        """Adds to an integer and keeps its timeout. Raises `ValueError` if the key is absent."""
+        increment = Increment(self._key(key, version), delta, if_present=True)
+        with _adding(key, delta):
+            result = self._client.batch([increment])
+        return _counter(key, result)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        return _counter(key, await self._aupdate(self._key(key, version), _increment(delta)))
+        increment = Increment(self._key(key, version), delta, if_present=True)
+        with _adding(key, delta):
+            result = await self._async_client.batch([increment])
+        return _counter(key, result)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._update(self._key(key, version), _delete) is not None
+        return self._client.delete(self._key(key, version), if_present=True).applied
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        return await self._aupdate(self._key(key, version), _delete) is not None
+        return (await self._async_client.delete(self._key(key, version), if_present=True)).applied
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        _warn_of_text(keys)
+        _refuse_text(keys)
         self._client.pipeline(map(Delete, self._keys(keys, version)))
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        _warn_of_text(keys)
+        _refuse_text(keys)
         await self._async_client.pipeline(map(Delete, self._keys(keys, version)))
 
     def clear(self) -> None:
@@ -231,29 +217,17 @@ class Cache(BaseCache):
             return [Delete(key) for key in keys]
         return [Put(key, _encode(value), ttl=ttl) for key, value in zip(keys, data.values())]
 
-    def _update(self, key: str, update: _Update) -> BatchResult | None:
-        """Applies an operation only if the key exists, for which the cluster has no condition.
+    def _replace(
+        self, key: Any, value: Any, timeout: float | None, version: int | None
+    ) -> Operation:
+        key, ttl = self._key(key, version), self.get_backend_timeout(timeout)
+        if ttl == 0:
+            return Delete(key, if_present=True)
+        return Put(key, _encode(value), ttl=ttl, if_present=True)
 
-        The operation therefore depends on the entry that was read, and is repeated if that changed.
-        """
-        for pause in _pauses():
-            entry = self._client.get(key)
-            if entry is None:
-                return None
-            if result := self._client.batch([update(key, entry)]):
-                return result
-            time.sleep(pause)
-        raise _contended(key)
-
-    async def _aupdate(self, key: str, update: _Update) -> BatchResult | None:
-        for pause in _pauses():
-            entry = await self._async_client.get(key)
-            if entry is None:
-                return None
-            if result := await self._async_client.batch([update(key, entry)]):
-                return result
-            await asyncio.sleep(pause)
-        raise _contended(key)
+    def _touch(self, key: Any, timeout: float | None, version: int | None) -> Operation:
+        key, ttl = self._key(key, version), self.get_backend_timeout(timeout)
+        return Delete(key, if_present=True) if ttl == 0 else Touch(key, ttl)
 
 
 def _clients(location: str | Sequence[str] | MemoryCluster, options: dict[str, Any]) -> _Clients:
@@ -293,58 +267,30 @@ def _found(keys: list[Any], entries: list[Entry | None]) -> dict[Any, Any]:
     return {key: _decode(entry) for key, entry in zip(keys, entries) if entry is not None}
 
 
-def _delete(key: str, entry: Entry) -> Operation:
-    return Delete(key, if_version=entry.version)
-
-
-def _warn_of_text(keys: object) -> None:
+def _refuse_text(keys: object) -> None:
     if isinstance(keys, str):
-        message = "delete_many takes each character of a str as a key: pass a list, or use delete"
-        warnings.warn(message, FutureWarning, stacklevel=3)
+        raise TypeError(
+            "delete_many would take each character as a key: pass a list, or use delete"
+        )
 
 
-def _replace(value: bytes, ttl: float | None) -> _Update:
-    def update(key: str, entry: Entry) -> Operation:
-        return Put(key, value, ttl=ttl, if_version=entry.version)
-
-    return _delete if ttl == 0 else update
-
-
-def _touch(ttl: float | None) -> _Update:
-    def update(key: str, entry: Entry) -> Operation:
-        # Comparing the value, not the version, lets concurrent touches all succeed.
-        return Put(key, entry.value, ttl=ttl, if_value=entry.value)
-
-    return _delete if ttl == 0 else update
-
-
-def _increment(delta: int) -> _Update:
-    def update(key: str, entry: Entry) -> Operation:
-        # Neither error is a ValueError, which callers take to mean that the key is absent.
-        if entry.value.startswith(pickle.PROTO):
-            raise TypeError(f"cannot add to {key!r}: its value is not a 64-bit integer")
-        if not _COUNTERS.start <= int(entry.value) + delta < _COUNTERS.stop:
-            raise OverflowError(f"cannot add {delta} to {key!r}: the sum exceeds 64 bits")
-        return Increment(key, delta, if_value=entry.value)
-
-    return update
+@contextlib.contextmanager
+def _adding(key: object, delta: int) -> Generator[None, None, None]:
+    """Replaces the refusal of a sum, since callers take a `ValueError` for an absent key."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        # The cluster tells these two apart only in words.
+        if "decimal number" in str(error):
+            raise TypeError(f"cannot add to {key!r}: its value is not a 64-bit integer") from error
+        if "overflows" in str(error) or delta not in _COUNTERS:
+            raise OverflowError(
+                f"cannot add {delta} to {key!r}: the sum exceeds 64 bits"
+            ) from error
+        raise
 
 
-def _counter(key: object, result: BatchResult | None) -> int:
-    if result is None:
+def _counter(key: object, result: BatchResult) -> int:
+    if not result:
         raise ValueError(f"Key '{key}' not found")
     return result.results[0].counter
-
-
-def _pauses() -> Iterator[float]:
-    for attempt in range(_ATTEMPTS_MAX):
-        yield _rng.uniform(0, min(_PAUSE_MAX, 0.002 * 2**attempt))
-
-
-def _contended(key: str) -> OverloadedError:
-    error = OverloadedError(
-        f"other writers changed {key!r} first, {_ATTEMPTS_MAX} times in a row, so this call "
-        "changed nothing: for a busy counter use coracle_kv.Client.increment"
-    )
-    error.retryable = True
-    return error

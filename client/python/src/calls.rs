@@ -7,7 +7,6 @@ use coracle_bridge::{
     self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Named, Operation,
     ReadOptions, Scan, Step,
 };
-use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
@@ -443,10 +442,6 @@ fn delete_range(
     mode: DeleteMode,
     step_keys: &Object<'_>,
 ) -> PyResult<DeleteRange> {
-    if bounds.0.is_none() && bounds.1.is_none() && bounds.2.is_none() {
-        let message = "a delete-range needs start, end or prefix: prefix=\"\" deletes all keys";
-        return Err(PyTypeError::new_err(message));
-    }
     let step_keys = optional("step_keys", step_keys, integer)?;
     Ok(DeleteRange { range: range(bounds)?, mode, step_keys, ..DeleteRange::default() })
 }

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import json
 import tomllib
-import warnings
 from datetime import timedelta
 from pathlib import Path
 
@@ -160,7 +159,7 @@ def test_a_batch_applies_all_or_nothing(kv):
 
 
 def test_a_pipeline_reports_each_write(kv, monkeypatch):
-    monkeypatch.setattr("coracle_kv._base.PIPELINE_PENDING_MAX", 7)
+    monkeypatch.setattr("coracle_kv._pipeline.PIPELINE_PENDING_MAX", 7)
     assert kv.pipeline(Increment(f"n{n}", n) for n in range(30)) == list(range(30))
     mixed = [Put("n1", "x", if_absent=True), Put("big", bytes(2 << 20)), Delete("n2")]
     held, error, deleted = kv.pipeline(mixed, raise_on_error=False)
@@ -172,8 +171,29 @@ def test_a_pipeline_reports_each_write(kv, monkeypatch):
     assert kv.get("unsent") is None and kv.pipeline([]) == kv.multi_get([]) == []
 
 
+def test_a_pipeline_applies_the_writes_of_one_key_in_order(coracle, kv):
+    kv.put("cart", "old")
+    # Each first write is sent again, so one that did not wait for it would overtake it.
+    for key in ("cart", b"cart", bytearray(b"cart")):
+        coracle.lose_requests(1)
+        kv.pipeline([Delete("cart"), Put(key, "new", keyspace="default")])
+        assert kv.get("cart").text == "new"
+    counts = [Increment(f"n{n % 2}") for n in range(6)]
+    assert kv.pipeline([*counts, Increment("n0", keyspace="orders")]) == [1, 1, 2, 2, 3, 3, 1]
+
+
+def test_a_pipeline_sends_no_write_that_an_earlier_one_could_overtake(coracle, kv):
+    refused, stored = kv.pipeline([Put("k", bytes(2 << 20)), Put("k", "")], raise_on_error=False)
+    assert isinstance(refused, TooLargeError) and stored
+    coracle.lose_answers(1_000)
+    results = kv.pipeline([Put("k", "1"), Put("k", "2")], raise_on_error=False, timeout=0.3)
+    coracle.lose_answers(0)
+    assert [error.outcome for error in results] == ["unknown", "not_applied"]
+    assert kv.get("k").text == "1"
+
+
 def test_a_partly_applied_pipeline_is_not_reported_as_safe_to_repeat(kv, monkeypatch):
-    monkeypatch.setattr("coracle_kv._base.PIPELINE_PENDING_MAX", 2)
+    monkeypatch.setattr("coracle_kv._pipeline.PIPELINE_PENDING_MAX", 2)
     big, count = Put("big", bytes(2 << 20)), Increment("n", 0)
     for operations, outcome in [
         ([big, count], "unknown"),
@@ -218,7 +238,7 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
     orders.pipeline(Put(f"{entity}/{n}", "") for entity in "abcd" for n in range(5))
     assert orders.delete_range(prefix="a/").deleted == 5
     assert orders.delete_range("b/1", "b/3", atomic=True).deleted == 2
-    *earlier, last = orders.delete_range_steps(start="c", step_keys=2)
+    *earlier, last = orders.delete_range_steps(start="c", all=True, step_keys=2)
     assert earlier and last.done and last.deleted == 10
     assert [item.key for item in orders.scan()] == ["b/0", "b/3", "b/4"]
     assert orders.delete_range(all=True).deleted == 3
@@ -228,13 +248,17 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
 @pytest.mark.parametrize(
     ("bounds", "named", "advice", "left"),
     [
-        (["b"], {}, "ALL LATER KEYS", "a"),
-        (["b", None], {}, "ALL LATER KEYS", "a"),
-        (["b"], {"prefix": ""}, "ALL LATER KEYS", "a"),
-        ([""], {}, "all=True", ""),
-        ([], {"prefix": ""}, "all=True", ""),
-        ([], {"start": b""}, "all=True", ""),
-        ([], {"start": "b"}, None, "a"),
+        (["b"], {}, "prefix=", "abc"),
+        (["b", None], {}, "prefix=", "abc"),
+        (["b"], {"prefix": ""}, "prefix=", "abc"),
+        (["b"], {"all": True}, "prefix=", "abc"),
+        (["", "c"], {}, "all=True", "abc"),
+        ([], {}, "all=True", "abc"),
+        ([], {"prefix": ""}, "all=True", "abc"),
+        ([], {"start": "b", "end": None}, "all=True", "abc"),
+        ([], {"end": "b"}, "all=True", "abc"),
+        ([], {"start": "b", "all": True}, None, "a"),
+        ([], {"end": "b", "all": True}, None, "bc"),
         (["b", "c"], {}, None, "ac"),
         (["b"], {"end": "c"}, None, "ac"),
         (["b"], {"prefix": "b"}, None, "ac"),
@@ -242,22 +266,17 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
         ([], {"all": True, "prefix": "b"}, None, "ac"),
     ],
 )
-def test_a_range_that_may_be_a_slip_warns_before_it_deletes(kv, call, bounds, named, advice, left):
+def test_an_open_range_is_deleted_only_on_request(kv, call, bounds, named, advice, left):
     def delete():
         result = getattr(kv, call)(*bounds, **named)
         return list(result) if call == "delete_range_steps" else result
 
     kv.pipeline(Put(key, "") for key in "abc")
-    with warnings.catch_warnings(action="error", category=FutureWarning):
-        if advice:
-            with pytest.raises(FutureWarning, match=advice):
-                delete()
-            assert len(list(kv.scan())) == 3
-            with pytest.warns(FutureWarning) as issued:
-                delete()
-            assert issued[0].filename == __file__
-        else:
+    if advice:
+        with pytest.raises(InvalidArgumentError, match=advice):
             delete()
+    else:
+        delete()
     assert "".join(item.key for item in kv.scan()) == left
 
 
@@ -338,7 +357,6 @@ def test_relaxed_reads_go_to_the_nearest_replica(kv, coracle):
         (lambda kv: kv.increment("k", 1.5), TypeError, "by must be an int"),
         (lambda kv: kv.increment("k", 2**63), ValueError, "signed 64-bit"),
         (lambda kv: kv.multi_get("key"), TypeError, "list of keys"),
-        (lambda kv: kv.delete_range(), TypeError, "needs start, end or prefix"),
         (lambda kv: kv.delete_range(all="no"), TypeError, "True or False"),
         (lambda kv: kv.delete_range("a", start="b"), TypeError, "one start and one end"),
         (lambda kv: kv.delete_range("a", "b", "c"), TypeError, "one start and one end"),

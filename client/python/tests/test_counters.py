@@ -18,6 +18,15 @@ def test_an_increment_returns_the_expiry_even_if_it_is_refused(coracle):
     assert kv.try_increment("lasting", 0) == Counted(True, 0, None)
 
 
+def test_a_limit_always_ends_but_a_stock_does_not(coracle):
+    kv = coracle.client()
+    kv.pipeline([Increment("rate"), Increment("stock")])
+    refused = kv.try_increment("rate", max=1, ttl=60)
+    assert not refused and refused.expires_at_ms and kv.get("rate").expires_at_ms
+    assert kv.increment_within("stock", -1, min=0, ttl=60) == 0
+    assert kv.get("stock").expires_at_ms is None
+
+
 def test_bounds_are_never_dropped(coracle):
     with pytest.raises(TypeError, match="needs a batch"):
         coracle.client().pipeline([Increment("n", min=0)])

@@ -4,7 +4,6 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from coracle_kv import OverloadedError, django
 from coracle_kv.django import Cache
 from coracle_kv.testing import MemoryCluster
 from django.core.exceptions import ImproperlyConfigured
@@ -92,32 +91,13 @@ def test_concurrent_calls_are_atomic(cluster, cache):
     assert concurrently(lambda: cache.delete("n"), 8).count(True) == 1
 
 
-def after_each_read(monkeypatch, action):
-    """Runs an action between the read and the write of an increment."""
-    operation = django.Increment
-
-    def interrupted(*args, **keywords):
-        action()
-        return operation(*args, **keywords)
-
-    monkeypatch.setattr(django, "Increment", interrupted)
-
-
-def test_incr_does_not_recreate_a_key_that_is_deleted_meanwhile(cluster, cache, monkeypatch):
+def test_an_update_is_one_request_and_creates_no_key(cluster):
+    cache = Cache(cluster, {})
     cache.set("n", 5)
-    after_each_read(monkeypatch, lambda: Cache(cluster, {}).delete("n"))
-    with pytest.raises(ValueError, match="not found"):
-        cache.incr("n")
-    assert not cache.has_key("n")
-
-
-def test_incr_gives_up_on_a_key_that_always_changes(cluster, cache, monkeypatch):
-    cache.set("n", 0)
-    monkeypatch.setattr(django, "_ATTEMPTS_MAX", 3)
-    after_each_read(monkeypatch, lambda: cluster.client().increment("django//:1:n", 10))
-    with pytest.raises(OverloadedError, match="Client.increment") as raised:
-        cache.incr("n")
-    assert (raised.value.outcome, cache.get("n")) == ("not_applied", 30)
+    before = cache._client.stats().calls
+    updates = [cache.incr("n"), cache.replace("n", 1), cache.touch("n"), cache.delete("n")]
+    assert (updates, cache._client.stats().calls - before) == ([6, True, True, True], 4)
+    assert not any([cache.replace("n", 1), cache.touch("n"), cache.delete("n"), cache.has_key("n")])
 
 
 def test_clear_deletes_only_its_own_keys(cluster, cache):
@@ -163,6 +143,6 @@ def test_wrong_settings_are_named():
         Cache("a.invalid:1", {"OPTIONS": {"pool_size": 5}})
 
 
-def test_delete_many_warns_of_a_single_key(cache):
-    with pytest.warns(FutureWarning, match="each character"):
+def test_delete_many_refuses_a_single_key(cache):
+    with pytest.raises(TypeError, match="each character"):
         cache.delete_many("user")

@@ -11,7 +11,9 @@ from coracle_kv import (
     Client,
     ClosedError,
     ConditionFailedError,
+    Increment,
     InvalidArgumentError,
+    LockLostError,
     Put,
     TimedOutError,
     TransactionConflictError,
@@ -76,6 +78,32 @@ def test_mistakes_in_a_transaction_are_named(coracle, kv):
     assert kv.multi_get(["7/a", "8/a"]) == [None, None]
 
 
+def test_a_generator_is_no_transaction(coracle, kv):
+    def plain(tx):
+        yield tx.put("7/a", "x")
+
+    async def awaited(tx):
+        yield tx.put("7/a", "x")
+
+    for function in (plain, awaited, lambda tx: (tx.put(key, "x") for key in ["7/a"])):
+        with pytest.raises(TypeError, match="return a list"):
+            kv.transact(function)
+        with pytest.raises(TypeError, match="return a list"):
+            asyncio.run(coracle.async_client().transact(function))
+    assert list(kv.transact(lambda tx: (entry for entry in tx.multi_get(["7/a"])))) == [None]
+
+
+def test_a_transaction_keeps_and_sets_a_ttl(kv):
+    kv.put("7/text", "helo", ttl=3600)
+    expiry = kv.get("7/text").expires_at_ms
+    kv.transact(lambda tx: tx.put("7/text", tx.get("7/text").text + "!", keep_ttl=True))
+    assert (kv.get("7/text").text, kv.get("7/text").expires_at_ms) == ("helo!", expiry)
+    kv.transact(lambda tx: tx.touch("7/text", None))
+    assert kv.get("7/text").expires_at_ms is None
+    with pytest.raises(ConditionFailedError, match="7/absent"):
+        kv.transact(lambda tx: tx.touch("7/absent", 60))
+
+
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_task_that_nobody_awaits_commits_nothing(coracle, has_started):
     kv, tasks = coracle.async_client(), []
@@ -112,7 +140,7 @@ def test_a_read_that_the_function_has_cancelled_is_not_open(coracle):
 
 
 def test_a_transaction_spans_keyspaces_scans_and_pushes(coracle, kv):
-    coracle.create_keyspace("queues", "delimiter:/")
+    coracle.client().queue("mails").create()
     kv.put("7/a", "1")
 
     def move(tx):
@@ -157,25 +185,49 @@ def test_a_lock_is_renewed_without_calls_until_its_key_goes(coracle):
     lock = holder.lock("lock", ttl=5)
     until(lambda: kv.get("lock").version > lock.token)
     kv.delete("lock")
-    with pytest.warns(RuntimeWarning, match="was lost"), lock:
+    with pytest.raises(LockLostError, match="was lost"), lock:
         assert lock.wait_lost(timeout=60) and not lock.is_held()
 
 
-def test_a_release_tells_whether_the_lock_was_held(coracle):
+def test_a_release_raises_a_loss_but_replaces_no_exception(coracle):
     kv = coracle.client()
     assert kv.lock("lock").release() is True
     lock = kv.lock("lock", ttl=3600)
     kv.delete("lock")
-    with pytest.warns(RuntimeWarning, match="was lost") as warned:
-        assert lock.release() is False
-    assert warned[0].filename == __file__
+    with pytest.raises(LockLostError, match="was lost"):
+        lock.release()
+    assert lock.release() is False
 
-    async def lose():
+    async def lose(work):
         async with coracle.async_client().lock("lock", ttl=3600):
             kv.delete("lock")
+            work()
 
-    with pytest.warns(RuntimeWarning, match="was lost"):
-        asyncio.run(lose())
+    with pytest.raises(LockLostError, match="was lost"):
+        asyncio.run(lose(lambda: None))
+    with pytest.raises(ZeroDivisionError, match="was lost"):
+        asyncio.run(lose(lambda: 1 / 0))
+    with pytest.raises(KeyError, match="was lost"), kv.lock("lock", ttl=3600):
+        kv.delete("lock")
+        raise KeyError("own")
+
+
+def test_a_lock_writes_only_while_it_is_held(coracle, kv):
+    with pytest.raises(LockLostError, match="nothing was written"), kv.lock("7/lock") as lock:
+        assert lock.put("8/balance", "100") and lock.delete("8/old")
+        assert [it.counter for it in lock.batch([Increment("8/balance", 10)]).results] == [110]
+        assert not lock.batch([Put("8/balance", "0", if_absent=True)])
+        kv.delete("7/lock")
+        lock.put("8/balance", "stale")
+
+    async def write():
+        async with coracle.async_client(keyspace="orders").lock("7/lock") as lock:
+            await lock.batch([Increment("8/balance", 50)])
+        with pytest.raises(LockLostError):
+            await lock.delete("8/balance")
+
+    asyncio.run(write())
+    assert kv.get("8/balance").text == "160"
 
 
 def test_a_lock_keeps_its_client_until_it_is_lost(coracle, capfd):
@@ -240,8 +292,8 @@ def test_a_loss_that_only_the_release_finds_is_logged_once(coracle, capfd):
     kv = coracle.client()
     kept, gone = kv.lock("kept", ttl=3600), kv.lock("gone", ttl=3600)
     kv.delete("gone")
-    with pytest.warns(RuntimeWarning, match="was lost"):
-        assert [kept.release(), gone.release()] == [True, False]
+    with pytest.raises(LockLostError), gone:
+        assert kept.release()
     printed = capfd.readouterr().err
     assert (printed.count('"kept" was lost'), printed.count('"gone" was lost')) == (0, 1)
 

@@ -47,6 +47,8 @@ pub(super) struct Claim {
     pub(super) dropped: CancellationToken,
     /// Whether a loss would be news: from the acquisition to the first loss or release.
     is_relied_on: AtomicBool,
+    /// Whether the holder has begun a release.
+    pub(super) is_releasing: AtomicBool,
     /// Whether the cluster has answered a release.
     is_released: AtomicBool,
     /// Renewals may be rare, but must not lose time to an old map.
@@ -83,6 +85,7 @@ impl Claim {
             ended: driver.stop_token(),
             dropped: CancellationToken::new(),
             is_relied_on: AtomicBool::new(false),
+            is_releasing: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         });
         let (answer, answered) = oneshot::channel();

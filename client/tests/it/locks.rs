@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::testing::{Act, FakeCluster};
-use coracle_client::{Client, ErrorKind, Lock, NamedLock, Outcome};
+use coracle_client::{Client, ErrorKind, Lock, NamedLock, Operation, Outcome};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, TryStreamExt};
 use tokio::time::{Instant, sleep, timeout};
@@ -125,6 +125,25 @@ async fn a_refused_renewal_loses_the_lock() {
     drop(old);
     sleep(SECOND).await;
     assert!(passes_guard(&kv, &new).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lock_fails_its_writes_and_its_release() {
+    let (fake, kv, named) = setup().await;
+    let old = take(&named).await;
+    old.put("balance", "100").await.unwrap();
+    let unmet = old.batch([Operation::put("balance", "0").if_absent()]).await.unwrap();
+    assert_eq!((unmet.applied, unmet.results.len()), (None, 1));
+
+    fake.advance(TTL * 2);
+    let new = take(&named).await;
+    new.put("balance", "150").await.unwrap();
+    let results = [old.put("balance", "110").await, old.delete("balance").await];
+    for result in results.into_iter().chain([old.release().await.map(drop)]) {
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::ConditionFailed);
+    }
+    assert_eq!(kv.get("balance").await.unwrap().unwrap().value, "150");
+    assert!(new.release().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
