@@ -49,7 +49,7 @@ async fn serve(kv: &Client, send: impl AsyncFn(String, String) -> bool) -> Resul
         let address = String::from_utf8_lossy(&order.value).into_owned();
         match send(id, address).await {
             true => delivery.ack(),
-            // It comes again. After ten failures it goes to the queue `example-mailer-failed`.
+            // It comes again, until the provider accepts it.
             false => delivery.fail(),
         }
     }

@@ -66,7 +66,7 @@ pub(crate) async fn run(kv: &Client) -> Result<(), Error> {
     kv.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await?;
     let images = kv.keyspace(KEYSPACE);
     images.delete_range(..).prefix("thumbnail/").await?;
-    let retries = Retries { backoff_min: BACKOFF, ..Retries::default() };
+    let retries = Retries { attempts: 10, backoff_min: BACKOFF, ..Retries::default() };
     let queue = kv.queue(QUEUE).visibility_timeout(VISIBILITY_TIMEOUT).retries(retries);
     queue.create().await?;
 

@@ -47,6 +47,7 @@ type cluster struct {
 	commitTurns, lockTurns turns
 	busy                   busyEntities
 	pushes                 pushOrder
+	queues                 knownQueues
 
 	prefersDirect atomic.Bool // The last connection that had a choice went around the web proxy.
 

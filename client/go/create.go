@@ -3,10 +3,12 @@
 package coracle
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -32,20 +34,21 @@ type KeyspaceOptions struct {
 }
 
 // CreateKeyspace creates a keyspace and returns a view of it. It fails with [Conflict] if one of
-// this name has other settings. It needs the role admin.
+// this name has other settings. It needs the role admin. In a cluster with several rings, a new one
+// needs [Client.CreateKeyspaceIn].
 func (c *Client) CreateKeyspace(ctx context.Context, name string, options KeyspaceOptions) (*Client, error) {
-	return c.CreateKeyspaceIn(ctx, defaultRing, name, options)
+	return c.CreateKeyspaceIn(ctx, "", name, options)
 }
 
 // CreateKeyspaceIn is [Client.CreateKeyspace] in a ring. A keyspace never changes its ring.
 func (c *Client) CreateKeyspaceIn(ctx context.Context, ring, name string, options KeyspaceOptions) (*Client, error) {
-	request := &v1.CreateKeyspaceRequest{Name: name, HistoryMs: millis(options.History)}
+	request := &v1.CreateKeyspaceRequest{Name: name, Ring: ring, HistoryMs: millis(options.History)}
 	if ring != "" && ring != defaultRing {
 		// An older node would ignore the field.
 		isFound, err := c.cluster.find(ctx, func(r *routes) bool {
 			return slices.ContainsFunc(r.Rings, func(it *v1.Ring) bool { return it.Name == ring })
 		})
-		if request.Ring = ring; !isFound {
+		if !isFound {
 			return nil, cmp.Or(err, error(refusal(NotFound, "there is no ring %q: see `coracle ring ls`", ring)))
 		}
 	}
@@ -101,6 +104,16 @@ func (c *Client) ensureStore(ctx context.Context, base string) (*Client, error) 
 	return c.Keyspace(name), nil
 }
 
+// checkRingIsNamed returns the refusal of a new queue or subscription (noun), if the cluster has
+// several rings and this client is no view.
+func (c *Client) checkRingIsNamed(noun, name string) error {
+	if c.isView || !c.cluster.routes.Load().hasRings() {
+		return nil
+	}
+	return refusal(InvalidArgument, "the cluster has several rings, and none is named for the new %s %q: "+
+		`create it through Keyspace(name), where "default" selects the ring default`, noun, name)
+}
+
 // SubscriptionOptions has the settings of a new subscription. A zero field has its default.
 type SubscriptionOptions struct {
 	Prefix       string        // Only keys that begin with it.
@@ -109,15 +122,22 @@ type SubscriptionOptions struct {
 	WithBefore   bool          // Also deliver the entry that each change replaced.
 	Keep         time.Duration // For unacknowledged changes. Default one day, at most seven.
 	AckTimeout   time.Duration // Default 30 s, at most a day.
-	Retries      Retries
+	Retries      Retries       // Set Attempts to get dead letters.
 }
 
 // CreateSubscription creates a consumer group for the changes of this keyspace. It returns false,
-// and changes nothing, if one of this name exists. Its members run in Rust, Python or Node.js.
+// and changes nothing, if one of this name exists. It fails with [Conflict] if that one has another
+// keyspace, Prefix or WithBefore. Its members run in Rust, Python or Node.js.
 func (c *Client) CreateSubscription(ctx context.Context, name string, options SubscriptionOptions) (bool, error) {
 	record, err := c.subscriptionRecord(ctx, options)
 	if err := cmp.Or(checkName("subscription", name, 57), err); err != nil {
 		return false, err
+	}
+	if refused := c.checkRingIsNamed("subscription", name); refused != nil {
+		if exists, err := c.Keyspace(subscriptionsKeyspace).hasSubscription(ctx, name, record); exists || err != nil {
+			return false, err
+		}
+		return false, refused
 	}
 	store, err := c.ensureStore(ctx, subscriptionsKeyspace)
 	if err != nil {
@@ -125,15 +145,10 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 	} else if _, err := c.ensureStore(ctx, queuesKeyspace); err != nil {
 		return false, err
 	}
-	count := 0
-	if entry, err := store.Get(ctx, name+"/settings"); entry != nil || err != nil {
-		old := &v1.SubscriptionRecord{}
-		if err == nil && proto.Unmarshal(entry.Value, old) == nil && old.KeyspaceId != record.KeyspaceId {
-			err = refusal(Conflict, "subscription %q belongs to another or a deleted keyspace: run "+
-				"`coracle subscription rm %s`", name, name)
-		}
+	if exists, err := store.hasSubscription(ctx, name, record); exists || err != nil {
 		return false, err
 	}
+	count := 0
 	for entry, err := range store.Scan(ctx, All(), KeysOnly()) {
 		if err != nil {
 			return false, err
@@ -161,13 +176,33 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 		ops = append(ops, Put(fmt.Sprintf("%s/partitions/%02d", name, i), encode(partition)))
 	}
 	if _, err = store.Batch(ctx, ops...); errors.Is(err, ConditionFailed) {
-		return false, nil
+		_, err = store.hasSubscription(ctx, name, record)
+		return false, err
 	}
 	return err == nil, err
 }
 
+// hasSubscription reports whether this keyspace of subscriptions has one of this name, and fails if
+// that one delivers something else than the record.
+func (c *Client) hasSubscription(ctx context.Context, name string, record *v1.SubscriptionRecord) (bool, error) {
+	entry, err := c.Get(ctx, name+"/settings")
+	if errors.Is(err, NotFound) {
+		return false, nil
+	} else if entry == nil {
+		return false, err
+	}
+	old := &v1.SubscriptionRecord{}
+	if proto.Unmarshal(entry.Value, old) != nil || old.KeyspaceId != record.KeyspaceId ||
+		!bytes.Equal(old.Prefix, record.Prefix) || old.WithBefore != record.WithBefore {
+		return true, refusal(Conflict, "subscription %q exists for keyspace %q (id %d), Prefix %q and "+
+			"WithBefore %t: choose another name, or first run `coracle subscription rm %s`",
+			name, old.Keyspace, old.KeyspaceId, old.Prefix, old.WithBefore, name)
+	}
+	return true, nil
+}
+
 func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOptions) (*v1.SubscriptionRecord, error) {
-	info, retries := c.lookUp(ctx, c.keyspace), options.Retries.orDefaults()
+	info, retries := c.lookUp(ctx, c.keyspace), options.Retries.or(math.MaxUint32, 30*time.Second)
 	keep, ack := cmp.Or(options.Keep, day), cmp.Or(options.AckTimeout, 30*time.Second)
 	switch {
 	case info == nil:
@@ -179,6 +214,10 @@ func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOpt
 		keep > 7*day || max(ack, retries.BackoffMax) > day:
 		return nil, refusal(InvalidArgument, "Keep must be at most seven days, AckTimeout and "+
 			"BackoffMax at most one, BackoffMin at most BackoffMax, and none negative")
+	}
+	if retries.BackoffMin == time.Second/10 {
+		// Zero means the same wait, and shows that ten attempts were asked for: see SubscriptionRecord.
+		retries.BackoffMin = 0
 	}
 	return &v1.SubscriptionRecord{
 		Keyspace: info.Name, KeyspaceId: info.Id, Prefix: []byte(options.Prefix), KeepMs: millis(keep),

@@ -82,6 +82,13 @@ func (c *Client) CacheWithoutWatch() {
 // UseOwnMoves makes the queue work as on a cluster whose nodes do not hand out tasks.
 func (q *Queue) UseOwnMoves() { q.search.isForced = true }
 
+// KnowQueue spares the next pushes the read that finds their queue.
+func (c *Client) KnowQueue(keyspace, name string) {
+	if queue := (place{keyspace, name}); !c.cluster.queues.has(queue) {
+		c.cluster.queues.add(queue)
+	}
+}
+
 // StepBack lowers the client's estimate of the cluster's time, as a slow answer does.
 func (c *Client) StepBack(span time.Duration) { c.cluster.beganMs.Add(-span.Milliseconds()) }
 

@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"regexp"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -37,6 +38,8 @@ const (
 	waitlessPause = time.Second
 	// pushStepBackMax is how far the cluster's time may step back without reordering pushes.
 	pushStepBackMax = 10 * clockBound
+	// knownFor is how long a client remembers that a queue exists. Its next push then looks again.
+	knownFor = time.Minute
 )
 
 var validName = regexp.MustCompile(`^[a-z0-9_-]+$`)
@@ -53,16 +56,19 @@ func taskKey(queue string, dueMs uint64, id string) string {
 }
 
 // Retries says how often a task or a change that fails comes again. A zero field has its default.
+// By default the attempts at a task last for seven hours, and those at a change have no limit.
 type Retries struct {
-	Attempts   uint32        // After which it is dead. Default 10; math.MaxUint32 means never.
+	Attempts   uint32        // After which it is dead. Default 100 for a task; math.MaxUint32 means never.
 	BackoffMin time.Duration // After the first failure; it doubles with each. Default 0.1 s.
-	BackoffMax time.Duration // Default 30 s.
+	BackoffMax time.Duration // Default 5 min for a task, and 30 s for a change.
 }
 
-func (r Retries) orDefaults() Retries {
-	return Retries{
-		cmp.Or(r.Attempts, 10), cmp.Or(r.BackoffMin, time.Second/10), cmp.Or(r.BackoffMax, 30*time.Second),
-	}
+// orDefaults fills in the defaults of a task.
+func (r Retries) orDefaults() Retries { return r.or(100, 5*time.Minute) }
+
+func (r Retries) or(attempts uint32, backoffMax time.Duration) Retries {
+	backoffMin := cmp.Or(r.BackoffMin, time.Second/10)
+	return Retries{cmp.Or(r.Attempts, attempts), backoffMin, cmp.Or(r.BackoffMax, max(backoffMin, backoffMax))}
 }
 
 // Queue hands each task to one worker at a time, at least once, and the oldest due one first. It is
@@ -124,9 +130,16 @@ func (q *Queue) wireKeyspace() string {
 }
 
 // Create creates the queue unless it exists. The first queue of a cluster needs the role admin.
+// With several rings, a new queue needs a view from [Client.Keyspace], which names its ring.
 func (q *Queue) Create(ctx context.Context) error {
 	if err := checkName("queue", q.name, 64); err != nil {
 		return err
+	}
+	if refused := q.client.checkRingIsNamed("queue", q.name); refused != nil {
+		if exists, err := q.client.Keyspace(queuesKeyspace).findQueue(ctx, q.name); exists || err != nil {
+			return err
+		}
+		return refused
 	}
 	store, err := q.client.ensureStore(ctx, queuesKeyspace)
 	if err != nil {
@@ -136,7 +149,8 @@ func (q *Queue) Create(ctx context.Context) error {
 	return err
 }
 
-// Push adds a task of at most 64 KiB that is due now, and returns its id.
+// Push adds a task of at most 64 KiB that is due now, and returns its id. Like every push, it fails
+// with [NotFound] unless the queue was created.
 func (q *Queue) Push(ctx context.Context, body []byte) (string, error) {
 	return q.PushAfter(ctx, body, 0)
 }
@@ -145,7 +159,7 @@ func (q *Queue) Push(ctx context.Context, body []byte) (string, error) {
 func (q *Queue) PushAfter(ctx context.Context, body []byte, delay time.Duration) (string, error) {
 	var id string
 	_, err := q.client.Batch(ctx, push(q.name, body, delay, &id))
-	return id, explainQueue(err)
+	return id, err
 }
 
 // Push adds a task to a queue as part of a batch or transaction, in the ring of its keyspace.
@@ -190,6 +204,69 @@ func (o *pushOrder) next(nowMs uint64) (uint64, string) {
 	}
 	o.count++
 	return o.lastMs, fmt.Sprintf("%016x%016x", o.count, randomBits())
+}
+
+// knownQueues holds the queues that a client has found lately, so that a push to one needs no read.
+type knownQueues struct {
+	mu    sync.Mutex
+	since time.Time
+	names map[place]bool
+}
+
+func (k *knownQueues) has(queue place) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if time.Since(k.since) >= knownFor {
+		k.since, k.names = time.Now(), map[place]bool{}
+	}
+	return k.names[queue]
+}
+
+func (k *knownQueues) add(queue place) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.names[queue] = true
+}
+
+// checkQueues refuses a push to a queue that does not exist, whose task no worker would get.
+func (c *Client) checkQueues(ctx context.Context, ops []Op) error {
+	for _, op := range ops {
+		if op.late == nil {
+			continue
+		}
+		name, _, _ := strings.Cut(string(op.key()), "/")
+		queue := place{op.keyspace, name}
+		if c.cluster.queues.has(queue) {
+			continue
+		} else if err := c.cluster.checkOneRing(ctx, ops); err != nil {
+			return err
+		}
+		if exists, err := c.Keyspace(op.keyspace).findQueue(withoutSpans(ctx), name); !exists {
+			return cmp.Or(err, error(refusal(NotFound, "keyspace %q has no queue %q: check the name and "+
+				"the ring, or call Create first", op.keyspace, name)))
+		}
+		c.cluster.queues.add(queue)
+	}
+	return nil
+}
+
+// findQueue reports whether this keyspace of queues has one that was created or has tasks. It marks
+// the latter as created, so that it outlasts them.
+func (c *Client) findQueue(ctx context.Context, name string) (bool, error) {
+	if entry, err := c.Get(ctx, name+"/created"); errors.Is(err, NotFound) {
+		return false, nil
+	} else if entry != nil || err != nil {
+		return err == nil, err
+	}
+	// The keys of tasks continue with "dead/" or "due/".
+	tasks, _, err := c.List(ctx, Prefix(name+"/d"), 1, "", KeysOnly())
+	if errors.Is(err, NotAllowed) { // A producer needs no grant to scan.
+		return false, nil
+	} else if len(tasks) == 0 {
+		return false, err
+	}
+	_, _ = c.Put(ctx, name+"/created", nil) // The push reports what refuses writes.
+	return true, nil
 }
 
 // encode encodes a record. That fails only for names that are not UTF-8, and those are checked.

@@ -57,6 +57,7 @@ func TestQueues(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *coracle.Queue, site){
 		"life": testALife, "order": testOrder, "rivals": testRivalWorkers, "settings": testOddSettings,
 		"stop": testAStop, "bad": testBadTasks, "long": testLongWork, "loss": testALostLease,
+		"missing": testAMissingQueue,
 	} {
 		for _, way := range []string{"calls", "moves"} {
 			name := name + "-" + way
@@ -90,6 +91,16 @@ func testALife(t *testing.T, queue *coracle.Queue, on site) {
 	task := must(queue.Take(ctx))
 	equal(t, []any{task.ID, task.Attempt}, []any{id, 1})
 	check(task.Done(ctx))
+}
+
+func testAMissingQueue(t *testing.T, _ *coracle.Queue, on site) {
+	name := on.name + "-other"
+	fails(t, errorOf(on.kv.Queue(name).Push(ctx, nil)), coracle.NotFound)
+	fails(t, errorOf(on.kv.Batch(ctx, coracle.Put(name+"/x", nil), coracle.Push(name, nil))), coracle.NotFound)
+	equal(t, must(on.kv.Get(ctx, name+"/x")) == nil, true)
+	must(on.kv.Put(ctx, fmt.Sprintf("%s/due/%016d/%032d", name, 1, 1), nil))
+	must(on.kv.Queue(name).Push(ctx, nil))
+	equal(t, must(on.kv.Get(ctx, name+"/created")) != nil, true)
 }
 
 func testOrder(t *testing.T, queue *coracle.Queue, on site) {

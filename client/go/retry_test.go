@@ -340,7 +340,9 @@ func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {
 
 func TestAQueueIsTheHomeOfABatch(t *testing.T) {
 	node := startScripted(t, distant("default"), fault(codes.ResourceExhausted, "DISK_FULL", coracle.NotApplied))
-	_, err := node.connect(t, patient).Batch(ctx, coracle.Put("a", nil), coracle.Push("mails", nil))
+	kv := node.connect(t, patient)
+	kv.KnowQueue("queues", "mails")
+	_, err := kv.Batch(ctx, coracle.Put("a", nil), coracle.Push("mails", nil))
 	fails(t, err, coracle.DiskFull)
 	equal(t, node.seen()[0].GetCommit().Items[0].Keyspace, "queues")
 }
@@ -499,11 +501,12 @@ func TestWatchesBeyondTheLimitOfAGatewayGetAnotherConnection(t *testing.T) {
 }
 
 func TestAWriteWhoseComparedValueIsGoneComparesAgain(t *testing.T) {
-	node := startScripted(t, distant("default"))
+	node, answers := startScripted(t, distant("default")), 0
 	node.set(func() {
-		node.answer = func(request *v1.PipelineRequest, response *v1.PipelineResponse) {
+		node.answer = func(_ *v1.PipelineRequest, response *v1.PipelineResponse) {
+			answers++
 			result := &v1.OperationResult{ConditionFailed: true, Current: &v1.Entry{Version: 3}}
-			if result.ValueLeftOut = request.GetWrite().RequestId.Sequence == 1; !result.ValueLeftOut {
+			if result.ValueLeftOut = answers == 1; !result.ValueLeftOut {
 				result.Current.Value = []byte("taken")
 			}
 			response.GetWrite().Applied, response.GetWrite().Results[0] = false, result
@@ -621,11 +624,14 @@ func TestAClientThatMayBeACopyDrawsItsOwnID(t *testing.T) {
 		must(kv.Increment(ctx, "n", 1))
 		kv.Suspend(suspension)
 	}
-	var sequences []uint64
+	var isNew []bool
+	var last uint64
 	for _, request := range node.seen() {
-		sequences = append(sequences, request.GetWrite().RequestId.Sequence)
+		id := request.GetWrite().RequestId
+		isNew, last = append(isNew, id.Client != last), id.Client
+		equal(t, id.Sequence > 2, true) // Copies that notice nothing differ by their random steps.
 	}
-	equal(t, sequences, []uint64{1, 1, 2, 1})
+	equal(t, isNew, []bool{true, true, false, true})
 }
 
 func TestTheTraceparentReachesTheNode(t *testing.T) {

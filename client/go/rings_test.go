@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 
 	"coracle"
@@ -114,6 +115,7 @@ func TestABatchIsNotSentByAMapFromBeforeItsRing(t *testing.T) {
 func TestAQueueIsInTheRingOfItsKeyspace(t *testing.T) {
 	eu, us, kv := twoRings(t)
 	mail := kv.Keyspace("users-us").Queue("mail")
+	kv.KnowQueue("queues-us", "mail")
 	must(mail.Push(ctx, nil))
 	must(mail.TryTake(ctx))
 	if got := us.received(); len(got) != 2 || got[0].GetWrite().GetKeyspace() != "queues-us" ||
@@ -124,6 +126,18 @@ func TestAQueueIsInTheRingOfItsKeyspace(t *testing.T) {
 	if got := eu.received(); len(got) != 1 || got[0].GetQueue().GetTake().GetKeyspace() != "" {
 		t.Errorf("got %v", got)
 	}
+}
+
+func TestANewQueueNeedsANamedRing(t *testing.T) {
+	eu, _, kv := twoRings(t)
+	eu.set(func() {
+		eu.answer = func(_ *v1.PipelineRequest, response *v1.PipelineResponse) {
+			response.Result = &v1.PipelineResponse_Error{
+				Error: fault(codes.NotFound, "UNKNOWN_KEYSPACE", coracle.NotApplied),
+			}
+		}
+	})
+	fails(t, kv.Queue("mail").Create(ctx), coracle.InvalidArgument)
 }
 
 func TestCallsSayThatTheyKnowRings(t *testing.T) {

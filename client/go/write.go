@@ -149,7 +149,7 @@ func Increment(key string, by int64, options ...WriteOption) Op {
 	return newOp(key, options, func(op *v1.Operation, w writing) bool {
 		switch {
 		case w.clearTTL:
-			op.Kind = &v1.Operation_Increment{Increment: &v1.IncrementOperation{By: by}}
+			op.Kind = &v1.Operation_IncrementClearTtl{IncrementClearTtl: &v1.IncrementOperation{By: by}}
 		case w.isBounded():
 			within := &v1.IncrementWithinOperation{By: by, TtlMs: w.ttlMs, Min: w.min, Max: w.max}
 			op.Kind = &v1.Operation_IncrementWithin{IncrementWithin: within}
@@ -239,15 +239,31 @@ func (c *Client) Increment(ctx context.Context, key string, by int64, options ..
 }
 
 // TryIncrement is [Client.Increment] that also returns the key's expiry, as a rate limiter needs. A
-// sum that is out of bounds is no error.
+// sum that is out of bounds is no error. A key that exists without an expiry gets the [TTL] too, by
+// a second write, so a limit ends even if something else has created its key.
 func (c *Client) TryIncrement(ctx context.Context, key string, by int64, options ...WriteOption) (Counted, error) {
-	result, err := c.Batch(ctx, Increment(key, by, options...))
+	var counted Counted
+	increment := Increment(key, by, options...)
+	result, err := c.Batch(ctx, increment)
+	version := result.Version
 	if errors.Is(err, ConditionFailed) {
-		return Counted{ExpiresAt: cmp.Or(result.Ops[0].Current, &Entry{}).ExpiresAt}, nil
+		current := cmp.Or(result.Ops[0].Current, &Entry{})
+		counted.ExpiresAt, version = current.ExpiresAt, current.Version
 	} else if err != nil {
 		return Counted{}, err
+	} else {
+		counted = Counted{true, result.Ops[0].Counter, result.ExpiresAt(0)}
 	}
-	return Counted{true, result.Ops[0].Counter, result.ExpiresAt(0)}, nil
+	ttlMs := cmp.Or(increment.wire.GetIncrementWithin().GetTtlMs(), increment.wire.GetIncrementKeepTtl().GetTtlMs())
+	if ttl := time.Duration(ttlMs) * time.Millisecond; counted.ExpiresAt.IsZero() && ttl != 0 && version != 0 {
+		// A failure is no error, because the increment has been decided, and the next one tries again.
+		if touched, err := c.Touch(ctx, key, ttl, IfVersion(version)); err == nil {
+			counted.ExpiresAt = touched.Version.Time().Add(ttl)
+		} else if touched.Current != nil {
+			counted.ExpiresAt = touched.Current.ExpiresAt
+		}
+	}
+	return counted, nil
 }
 
 func (c *Client) single(ctx context.Context, op Op) (Result, error) {
@@ -318,6 +334,9 @@ func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error
 		// If the map lacks the keyspace, a node decides.
 		isLocal = isLocal && op.keys == nil && op.keyspace == ops[0].keyspace &&
 			(!isKnown || bytes.Equal(entity, home))
+	}
+	if err := c.checkQueues(ctx, ops); err != nil {
+		return Result{}, err
 	}
 	c.cluster.cache.forget(ops)
 	defer c.cluster.cache.forget(ops)

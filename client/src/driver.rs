@@ -67,6 +67,7 @@ pub(crate) struct Driver {
     pub(crate) page_nodes: PageNodes,
     clock: ClockCheck,
     pushes: PushOrder,
+    pub(crate) known_queues: parking_lot::Mutex<coracle_proto::queue::KnownQueues>,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
     hedging: [HedgePolicy; 2],
@@ -126,6 +127,7 @@ impl Driver {
             cache: CacheStore::new(settings.cache).map(Arc::new),
             clock: ClockCheck::new(settings.cache.ignores_wall_clock),
             pushes: PushOrder::default(),
+            known_queues: Default::default(),
             watcher,
             settings,
             busy: BusyEntities::default(),

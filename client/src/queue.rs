@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::queue::{LEASE_MS_DEFAULT, after, new_record};
+use coracle_proto::queue::{KnownQueues, LEASE_MS_DEFAULT, after, new_record};
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey, parse_due};
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
@@ -24,6 +24,7 @@ use crate::client::{Client, Keyspace};
 use crate::error::Error;
 use crate::request::Operation;
 
+pub(crate) mod existence;
 mod own_moves;
 pub(crate) mod retries;
 pub(crate) mod store;
@@ -47,6 +48,8 @@ const RETRIED_AT_ONCE: u64 = 128;
 pub struct Queue {
     /// A keyspace of the queue's ring.
     owner: Keyspace,
+    /// Whether the caller has named that keyspace.
+    names_ring: bool,
     name: Arc<str>,
     visibility_timeout: Duration,
     retries: Retries,
@@ -103,7 +106,7 @@ pub struct QueueInfo {
 impl Client {
     /// Returns a handle to a queue. The name is `[a-z0-9_-]{1,64}`, and is checked on use.
     pub fn queue(&self, name: impl Into<String>) -> Queue {
-        self.default.queue(name)
+        Queue { names_ring: false, ..self.default.queue(name) }
     }
 
     /// Lists the queues that were created or have tasks, by name. Reads the key of every task.
@@ -118,9 +121,10 @@ impl Keyspace {
     pub fn queue(&self, name: impl Into<String>) -> Queue {
         Queue {
             owner: self.clone(),
+            names_ring: true,
             name: Arc::from(name.into()),
             visibility_timeout: Duration::from_millis(LEASE_MS_DEFAULT),
-            retries: Retries::default(),
+            retries: Retries::OF_TASKS,
             avoids_calls: false,
             own_moves: Arc::default(),
             has_backlog: Arc::default(),
@@ -147,7 +151,7 @@ impl Queue {
     /// Give all workers of a queue the same: the one with the fewest attempts ends a task.
     #[must_use]
     pub fn retries(mut self, retries: Retries) -> Queue {
-        self.retries = retries;
+        self.retries = retries.or(Retries::OF_TASKS);
         self
     }
 
@@ -160,15 +164,23 @@ impl Queue {
     }
 
     /// Creates the queue unless it exists. The first queue of a cluster also creates the keyspace
-    /// `queues`, which needs the role `operate`.
+    /// `queues`, which needs the role `operate`. With several rings, a new queue needs a handle from
+    /// [`Keyspace::queue`].
     pub async fn create(&self) -> Result<(), Error> {
         let tasks = &self.tasks().await?;
+        if !self.names_ring
+            && let Err(refusal) = store::check_only_ring(&self.owner, "queue", &self.name)
+        {
+            let exists = existence::find(&tasks.keyspace, &self.name, tasks.deadline()).await?;
+            return if exists { Ok(()) } else { Err(refusal) };
+        }
         store::create(&self.owner, QUEUES).await?;
         tasks.keyspace.put(QueueKey::Created.encode(&tasks.queue), "").await?;
         Ok(())
     }
 
     /// Adds a task that is due now. The tasks of one client are due in the order of their pushes.
+    /// Fails with [`NotFound`](crate::ErrorKind::NotFound) unless the queue was created.
     pub async fn push(&self, body: impl Into<Bytes>) -> Result<TaskId, Error> {
         self.push_after(body, Duration::ZERO).await
     }
@@ -181,18 +193,32 @@ impl Queue {
     ) -> Result<TaskId, Error> {
         let body = body.into();
         queue_keys::check_body(&body).map_err(Error::of_check)?;
-        self.push_of_any_size(body, delay).await
+        let tasks = &self.tasks().await?;
+        // The time and id come first, so that the check does not reorder pushes.
+        let stamp = self.stamp(tasks).await?;
+        existence::require(&tasks.keyspace, &self.name, self.owner.name(), tasks.deadline())
+            .await?;
+        self.put_task(tasks, stamp, body, delay).await
     }
 
-    /// Adds a task whose size only the limit of a value bounds.
-    pub(crate) async fn push_of_any_size(
+    /// Adds a dead letter. Its queue need not exist, and only the limit of a value bounds its size.
+    pub(crate) async fn push_letter(&self, body: Bytes) -> Result<TaskId, Error> {
+        let tasks = &self.tasks().await?;
+        self.put_task(tasks, self.stamp(tasks).await?, body, Duration::ZERO).await
+    }
+
+    /// Returns the time and id of a new task.
+    async fn stamp(&self, tasks: &Tasks) -> Result<(u64, u128), Error> {
+        Ok(tasks.driver.next_push(tasks.now_ms().await.map_err(self.explain())?))
+    }
+
+    async fn put_task(
         &self,
+        tasks: &Tasks,
+        (created_ms, id): (u64, u128),
         body: Bytes,
         delay: Duration,
     ) -> Result<TaskId, Error> {
-        let tasks = &self.tasks().await?;
-        let (created_ms, id) =
-            tasks.driver.next_push(tasks.now_ms().await.map_err(self.explain())?);
         let key = QueueKey::Due(after(created_ms, store::millis(delay)), id).encode(&tasks.queue);
         tasks.keyspace.put(key, new_record(body, created_ms)).await.map_err(self.explain())?;
         Ok(TaskId(id))
@@ -276,10 +302,12 @@ impl Queue {
         self.delete_keys("due/").await
     }
 
-    /// Deletes the queue with all its tasks. Returns false if it does not exist. A later push
-    /// creates it again.
+    /// Deletes the queue with all its tasks. Returns false if it does not exist. Stop its
+    /// producers first: for up to a minute, a push of another client creates it again.
     pub async fn remove(&self) -> Result<bool, Error> {
-        Ok(self.delete_keys("").await? > 0)
+        let deleted = self.delete_keys("").await?;
+        *self.owner.context.driver.known_queues.lock() = KnownQueues::default();
+        Ok(deleted > 0)
     }
 
     /// Counts the tasks, by reading all their keys.

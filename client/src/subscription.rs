@@ -15,12 +15,14 @@ use coracle_proto::feed_keys::{
     self, PARTITIONS, QUEUES, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey,
     parse_subscription_key, subscription_key,
 };
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use coracle_proto::{formats, limits, rings, v1};
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
 use crate::answer::Version;
+use crate::cache_store::plain_name;
 use crate::client::{Client, Keyspace};
 use crate::error::{Error, ErrorKind};
 use crate::queue::Retries;
@@ -43,7 +45,7 @@ pub use member::{Delivery, Member, Message};
 pub use settings::Settings;
 
 use runner::explain;
-use shares::{encode_partition, missing_error, orphan_error};
+use shares::{check_bound, encode_partition, missing_error, orphan_error};
 
 /// Length of a name: that of a queue's, less the `-failed` of its dead-letter queue.
 const NAME_MAX: usize = 57;
@@ -63,6 +65,8 @@ pub struct Subscription {
     client: Client,
     /// A keyspace of the subscription's ring.
     owner: Keyspace,
+    /// Whether the handle is only for a subscription to that keyspace, which the caller has named.
+    is_bound: bool,
     name: String,
 }
 
@@ -114,9 +118,10 @@ pub struct SubscriptionState {
 }
 
 impl Client {
-    /// Returns a handle to a subscription. The name is `[a-z0-9_-]{1,57}`, and is checked on use.
+    /// Returns a handle to a subscription to any keyspace of the ring `default`. The name is
+    /// `[a-z0-9_-]{1,57}`, and is checked on use.
     pub fn subscribe(&self, name: impl Into<String>) -> Subscription {
-        self.default.subscribe(name)
+        self.default.subscribe(name).of_any_keyspace()
     }
 
     /// Lists the subscriptions by name.
@@ -131,10 +136,15 @@ impl Client {
 }
 
 impl Keyspace {
-    /// Like [`Client::subscribe`], for a subscription in this keyspace's ring. It can deliver the
-    /// changes of any keyspace of that ring. Those of [`Client`] are in the ring `default`.
+    /// Like [`Client::subscribe`], for a subscription to this keyspace. All keyspaces of a ring
+    /// share the names, so the handle refuses to consume, change or remove that of another one.
     pub fn subscribe(&self, name: impl Into<String>) -> Subscription {
-        Subscription { client: self.client(), owner: self.clone(), name: name.into() }
+        Subscription {
+            client: self.client(),
+            owner: self.clone(),
+            is_bound: true,
+            name: name.into(),
+        }
     }
 
     /// Like [`Client::subscriptions`], for all subscriptions in this keyspace's ring.
@@ -178,6 +188,7 @@ impl NewSubscription {
     }
 
     /// Sets the attempts at a change before it becomes a dead letter, and the waits between them.
+    /// By default a change comes until it is acknowledged.
     pub fn retries(self, retries: Retries) -> NewSubscription {
         NewSubscription { settings: Settings { retries, ..self.settings }, ..self }
     }
@@ -200,10 +211,19 @@ impl NewSubscription {
 }
 
 impl Subscription {
-    /// Creates the subscription. Returns false, and changes nothing, if one of this name exists,
-    /// and fails if that one's keyspace was deleted. The keyspace needs a history of at least a
-    /// minute. The first subscription of a cluster also creates the keyspaces `subscriptions` and
-    /// `queues`, which needs the role `admin`.
+    /// Lets this handle mean the subscription of its name to any keyspace of its ring.
+    #[must_use]
+    pub fn of_any_keyspace(self) -> Subscription {
+        Subscription { is_bound: false, ..self }
+    }
+
+    /// Creates the subscription. Returns false, and changes nothing, if one of this name exists.
+    /// Fails with [`ErrorKind::Conflict`] if that one has another keyspace, prefix or `with_before`.
+    ///
+    /// The keyspace needs a history of at least a minute. The first subscription of a cluster also
+    /// creates the keyspaces `subscriptions` and `queues`, which needs the role `admin`. With
+    /// several rings, a new one to the keyspace `default` needs a handle from
+    /// [`Keyspace::subscribe`].
     pub async fn create(&self, new: NewSubscription) -> Result<bool, Error> {
         let keyspace = self.keyspace().await?;
         limits::check_bound("prefix", &new.prefix)?;
@@ -215,11 +235,15 @@ impl Subscription {
         };
         new.settings.store(&mut settings)?;
         settings.keyspace_id = self.subscribable_id(&settings.keyspace).await?;
+        if !self.is_bound
+            && settings.keyspace == DEFAULT_KEYSPACE_NAME
+            && let Err(refusal) = store::check_only_ring(&self.owner, "subscription", &self.name)
+        {
+            return if self.exists_as(&settings).await? { Ok(false) } else { Err(refusal) };
+        }
         store::create(&self.owner, SUBSCRIPTIONS).await?;
         store::create(&self.owner, QUEUES).await?;
-        let key = self.key(SubscriptionKey::Settings);
-        if let Some(entry) = keyspace.get(key.clone()).await? {
-            self.check_keyspace(&self.decode(entry.value)?).await?;
+        if self.exists_as(&settings).await? {
             return Ok(false);
         }
         if self.owner.subscriptions().await?.len() >= SUBSCRIPTIONS_MAX {
@@ -231,8 +255,34 @@ impl Subscription {
         // A caller that may not watch can still create.
         let _ = timeout(self.client.stretch(ANNOUNCE_TIMEOUT, 8), self.announce(&settings)).await;
         let mut operations = self.free_partitions(new.after, new.with_existing).await?;
+        let key = self.key(SubscriptionKey::Settings);
         operations.push(Operation::put(key, settings.encode_to_vec()).if_absent());
-        Ok(keyspace.batch(operations).await?.applied.is_some())
+        if keyspace.batch(operations).await?.applied.is_some() {
+            return Ok(true);
+        }
+        self.exists_as(&settings).await.map(|_| false)
+    }
+
+    /// Returns whether the subscription exists, and fails if it delivers something else than `new`.
+    async fn exists_as(&self, new: &v1::SubscriptionRecord) -> Result<bool, Error> {
+        let old = match self.keyspace().await?.get(self.key(SubscriptionKey::Settings)).await {
+            Ok(Some(entry)) => self.decode(entry.value)?,
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => return Ok(false),
+        };
+        self.check_keyspace(&old).await?;
+        let v1::SubscriptionRecord { keyspace, prefix, with_before, .. } = &old;
+        if (keyspace, prefix, with_before) == (&new.keyspace, &new.prefix, &new.with_before) {
+            return Ok(true);
+        }
+        let (name, before) = (&self.name, if *with_before { "with" } else { "without" });
+        let message = format!(
+            "subscription {name:?} exists for keyspace {keyspace:?} and prefix \"{}\", {before} \
+             the replaced entries: choose another name, or first run `coracle subscription rm \
+             {name} -k {keyspace}`",
+            prefix.escape_ascii()
+        );
+        Err(Error::unsent(ErrorKind::Conflict, message))
     }
 
     /// Changes the settings that `change` changes, and returns the old and the new ones. Members
@@ -268,6 +318,8 @@ impl Subscription {
 
     /// Asks the members, also later ones, to deliver each present dead letter once more. They begin
     /// within 6 s, and delete those that are acknowledged. They need `scan` on the letters' queue.
+    ///
+    /// A letter whose key has changed since stays undelivered, so that it replaces no newer value.
     pub async fn redeliver(&self) -> Result<(), Error> {
         let now_ms = time_ms(self.owner.snapshot().await?.version());
         let asking = self.update(|record| {
@@ -282,6 +334,10 @@ impl Subscription {
     pub async fn remove(&self) -> Result<bool, Error> {
         let (keyspace, key) = (self.keyspace().await?, self.key(SubscriptionKey::Settings));
         while let Some(settings) = keyspace.get(key.clone()).await.map_err(explain(&self.owner))? {
+            // One with damaged settings can be removed through any handle.
+            if let Ok(record) = self.decode(settings.value) {
+                check_bound(self.bound_to(), &self.name, &record)?;
+            }
             let partitions = (0..PARTITIONS).map(|it| self.key(SubscriptionKey::Partition(it)));
             let mut operations: Vec<Operation> = partitions.map(Operation::delete).collect();
             operations.push(Operation::delete(key.clone()).if_version(settings.version));
@@ -304,8 +360,14 @@ impl Subscription {
 
     /// Returns a new member.
     pub fn stream(self) -> Member {
+        let bound_to = self.bound_to().map(str::to_owned);
         let name = self.check_name().map(|()| self.name);
-        Member::new(self.owner, name)
+        Member::new(self.owner, name, bound_to)
+    }
+
+    /// Returns the keyspace that the subscription must have, if the caller has named one.
+    fn bound_to(&self) -> Option<&str> {
+        self.is_bound.then(|| plain_name(self.owner.name()))
     }
 
     async fn read_state(&self, map: Option<ClusterMap>) -> Result<SubscriptionState, Error> {
@@ -350,6 +412,7 @@ impl Subscription {
         let entry = keyspace.get(key).await.map_err(explain(&self.owner))?;
         let entry = entry.ok_or_else(|| missing_error(&self.name))?;
         let record = self.decode(entry.value)?;
+        check_bound(self.bound_to(), &self.name, &record)?;
         self.check_keyspace(&record).await?;
         Ok((record, entry.version))
     }

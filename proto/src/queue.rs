@@ -8,6 +8,7 @@
 //! and leaves a [`v1::LeaseRecord`] that leads there. So a receipt stays usable, whether or not its
 //! worker learns of the extension.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -28,6 +29,12 @@ pub const TAKE_BYTES_MAX: usize = 1 << 20;
 pub const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Lease of a request that names none.
 pub const LEASE_MS_DEFAULT: u64 = 30_000;
+/// Attempts of a request that names none. With the default backoff, they last for seven hours.
+pub const ATTEMPTS_DEFAULT: u32 = 100;
+/// Wait after the first failure, of a request that names none.
+pub const BACKOFF_MIN_MS_DEFAULT: u64 = 100;
+/// Longest wait between attempts, of a request that names none.
+pub const BACKOFF_MAX_MS_DEFAULT: u64 = 300_000;
 /// Longest wait between attempts that can be set.
 pub const BACKOFF_MS_MAX: u64 = 24 * 3_600 * 1_000;
 
@@ -37,6 +44,8 @@ const LEASE_RECORD_MS: u64 = 600_000;
 const STAGGERED_MAX: u64 = 16;
 /// Longest such delay.
 const STAGGER_MS_MAX: u64 = 3_600_000;
+/// Time for which a producer remembers that a queue exists. Its next push then looks again.
+const KNOWN_MS: u64 = 60_000;
 const RECEIPT_FORMAT: u8 = 1;
 const RECEIPT_BYTES: usize = 1 + 16 + 3 * 8;
 
@@ -112,11 +121,35 @@ pub enum Settlement {
     Fail(Option<u64>),
 }
 
+/// The queues that a producer has found lately, so that a push to one of them needs no read.
+#[derive(Debug, Default)]
+pub struct KnownQueues {
+    since_ms: u64,
+    /// Each as `KEYSPACE/NAME`.
+    names: BTreeSet<String>,
+}
+
+impl KnownQueues {
+    /// Returns whether the queue was found within the last minute.
+    pub fn has(&mut self, keyspace: &str, queue: &str, now_ms: u64) -> bool {
+        if now_ms.abs_diff(self.since_ms) >= KNOWN_MS {
+            *self = KnownQueues { since_ms: now_ms, names: BTreeSet::new() };
+        }
+        self.names.contains(&format!("{keyspace}/{queue}"))
+    }
+
+    /// Notes that the queue exists.
+    pub fn add(&mut self, keyspace: &str, queue: &str) {
+        self.names.insert(format!("{keyspace}/{queue}"));
+    }
+}
+
 impl Terms {
     /// Reads and checks the settings of a request.
     pub fn of(request: &v1::TakeRequest) -> Result<Terms, Fault> {
-        let backoff_min_ms = or_default(request.backoff_min_ms, 100);
-        let backoff_max_ms = or_default(request.backoff_max_ms, backoff_min_ms.max(30_000));
+        let backoff_min_ms = or_default(request.backoff_min_ms, BACKOFF_MIN_MS_DEFAULT);
+        let backoff_max_ms =
+            or_default(request.backoff_max_ms, backoff_min_ms.max(BACKOFF_MAX_MS_DEFAULT));
         if backoff_min_ms > backoff_max_ms || backoff_max_ms > BACKOFF_MS_MAX {
             let message = format!(
                 "the backoff runs from {backoff_min_ms} ms to {backoff_max_ms} ms: its maximum must \
@@ -127,7 +160,11 @@ impl Terms {
         Ok(Terms {
             tasks_max: (request.tasks_max as usize).clamp(1, TAKE_TASKS_MAX),
             lease_ms: or_default(request.lease_ms, LEASE_MS_DEFAULT),
-            attempts_max: if request.attempts_max == 0 { 10 } else { request.attempts_max },
+            attempts_max: if request.attempts_max == 0 {
+                ATTEMPTS_DEFAULT
+            } else {
+                request.attempts_max
+            },
             backoff_min_ms,
             backoff_max_ms,
         })
@@ -413,9 +450,9 @@ mod tests {
     #[test]
     fn a_receipt_has_the_backoff_of_its_attempt_and_survives_its_encoding() {
         let terms = Terms::of(&v1::TakeRequest::default()).unwrap();
-        let receipts = Vec::from_iter((1..=10).map(|attempt| terms.receipt((1, 2), 3, attempt)));
-        assert_eq!(receipts.iter().filter_map(|it| it.backoff_ms).sum::<u64>(), 51_100);
-        assert_eq!(receipts[9].backoff_ms, None);
+        let receipts = Vec::from_iter((1..=100).map(|attempt| terms.receipt((1, 2), 3, attempt)));
+        assert_eq!(receipts.iter().filter_map(|it| it.backoff_ms).sum::<u64>(), 26_509_500);
+        assert_eq!(receipts[99].backoff_ms, None);
         for receipt in receipts {
             assert_eq!(Receipt::decode(&receipt.encode()), Ok(receipt));
             assert!(Receipt::decode(&receipt.encode()[1..]).is_err());

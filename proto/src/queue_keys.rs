@@ -22,7 +22,7 @@ pub enum QueueKey {
     Dead(u128),
     /// `NAME/lease/ID`, with a TTL: where an extension has moved the task.
     Lease(u128),
-    /// `NAME/created`, empty: keeps a queue without tasks in the list.
+    /// `NAME/created`, empty: shows that a queue without tasks exists.
     Created,
 }
 
@@ -68,6 +68,11 @@ pub fn parse_due(key: &[u8]) -> Option<(u64, u128)> {
         (_, QueueKey::Due(due_ms, id)) => Some((due_ms, id)),
         _ => None,
     }
+}
+
+/// Returns whether a key shows that its queue exists: it is a task, or [`QueueKey::Created`].
+pub fn shows_queue(key: &[u8]) -> bool {
+    QueueKey::parse(key).is_some_and(|(_, key)| !matches!(key, QueueKey::Lease(_)))
 }
 
 /// Returns the prefix of all keys of a queue, which is their entity.

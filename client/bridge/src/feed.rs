@@ -7,10 +7,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use coracle_client::queue::Retries;
-use coracle_client::subscription::{Delivery, Member, Message};
+use coracle_client::subscription::{Delivery, Member, Message, Subscription};
 use coracle_client::watch::Watch;
 use coracle_client::{Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream};
 use coracle_proto::queue::WAIT_MAX;
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -69,7 +70,7 @@ pub(crate) fn open(
             keep(calls, id, |requests| own_watch(watch.stream(), requests))
         }
         "subscribe" => {
-            let member = keyspace.subscribe(named.text("name")).stream();
+            let member = subscription(keyspace, named).stream();
             keep(calls, id, |requests| own_member(member, requests))
         }
         _ => {
@@ -86,6 +87,18 @@ pub(crate) async fn ask(caller: Caller<'_>, named: Named) -> Result<Value, Failu
     let (reply, replied) = oneshot::channel();
     caller.calls.pass(number, Request { named, calls: caller.calls.clone(), id: caller.id, reply });
     replied.await.unwrap_or_else(|_| if is_next { Err(ended()) } else { Ok(Value::Flag(false)) })
+}
+
+/// Returns the subscription that a call names. A client is the keyspace `default`, so that keyspace
+/// counts as not named.
+pub(crate) fn subscription(keyspace: &Keyspace, named: &Named) -> Subscription {
+    let subscription = keyspace.subscribe(named.text("name"));
+    if is_default(keyspace) { subscription.of_any_keyspace() } else { subscription }
+}
+
+/// Returns whether a keyspace is that of the client itself, which names no ring.
+pub(crate) fn is_default(keyspace: &Keyspace) -> bool {
+    ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name())
 }
 
 pub(crate) fn retries(named: &Named) -> Retries {

@@ -49,7 +49,7 @@ class Loops {
  * @template T
  * @param {Handle} handle
  * @param {Fields} fields
- * @param {(answer: any) => T[]} convert
+ * @param {(answer: any) => T[] | Promise<T[]>} convert
  * @returns {AsyncGenerator<T, void, undefined>}
  */
 async function* follow(handle, fields, convert, loops = new Loops()) {
@@ -73,7 +73,7 @@ async function* follow(handle, fields, convert, loops = new Loops()) {
         if (!loops.areStopped || Object(error).kind !== "Closed") throw error;
       }
       if (answer === null) return;
-      for (const item of convert(answer)) {
+      for (const item of await convert(answer)) {
         yield item;
         if (signal?.aborted) break;
       }
@@ -247,7 +247,7 @@ class Delivery extends Work {
     super(handle, taken);
     /** The put or deletion. @type {Change} */
     this.change = new Change(taken.change);
-    /** Whether `redeliver` asked for it. Later changes may have come before. @type {boolean} */
+    /** Whether `redeliver` asked for it. Other keys may be further ahead. @type {boolean} */
     this.isDeadLetter = taken.isDeadLetter;
   }
 
@@ -303,7 +303,7 @@ class Queue {
   }
 
   /**
-   * Adds a task that is due now, or after `delayMs`.
+   * Adds a task that is due now, or after `delayMs`. Rejects unless the queue was created.
    * @param {Value} body
    * @param {CallOptions & Delay} [options]
    * @returns {Promise<string>} Its id.
@@ -416,7 +416,8 @@ class Subscription {
 
   /**
    * Subscribes to the keyspace on which `subscribe()` was called. A cluster's first subscription
-   * needs the role "operate".
+   * needs the role "operate". Rejects if one of this name has another keyspace, `prefix` or
+   * `withBefore`.
    * @param {SubscriptionOptions} [options]
    * @returns {Promise<boolean>} False, without any change, if it exists.
    */
@@ -432,18 +433,18 @@ class Subscription {
   consume(options) {
     const given = withOptions({ ...this.#fields, call: "subscribe" }, options, RULES.member);
     const { onGap, ...fields } = given;
-    /** @type {(answer: any) => Delivery[]} */
-    const convert = (answer) => {
+    /** @type {(answer: any) => Promise<Delivery[]>} */
+    const convert = async (answer) => {
       if ("change" in answer) return [new Delivery(this.#handle, answer)];
       if (!onGap) {
         const message =
           `subscription "${fields.name}" has lost changes (${JSON.stringify(answer)}): rebuild ` +
-          "what depends on them from a snapshot. Each of the 64 partitions throws its gap once, " +
-          "so pass onGap to consume() to go on after them, or skip to the present with " +
+          "what depends on them from a snapshot. The gap stays until you pass onGap to " +
+          "consume(), or skip to the present with " +
           `\`coracle subscription seek ${fields.name} --now\``;
         throw new CoracleError({ kind: "VersionGone", message });
       }
-      onGap(answer);
+      await onGap(answer);
       return [];
     };
     return follow(this.#handle, fields, convert, this.#loops);
@@ -472,7 +473,7 @@ class Subscription {
   }
 
   /**
-   * Asks the members to deliver each present dead letter once more.
+   * Asks the members to deliver each dead letter whose key has not changed since.
    * @param {CallOptions} [options]
    * @returns {Promise<void>}
    */

@@ -108,3 +108,15 @@ test("SIGTERM ends a worker after its task, or at once if it is idle", OPTIONS, 
   assert.deepEqual(await terminate(), { stdout: "idle\n", stderr: "" });
   assert.deepEqual(await queue.info(), { due: 0, later: 0, dead: 0 });
 });
+
+test("a gap's handler is awaited, and the gap stays if it fails", OPTIONS, async (t) => {
+  const { cluster, kv } = inMemory(t);
+  const [subscription, partitions] = [kv.subscribe("index"), new Set()];
+  await subscription.create({ keepMs: 60_000 });
+  await kv.put("lost", "");
+  cluster.advance(3_600_000);
+  const failing = subscription.consume({ onGap: () => Promise.reject(new Error("no index")) });
+  await assert.rejects(failing.next(), /no index/);
+  const onGap = async (gap) => partitions.add(gap.partition).size === 64 && subscription.stop();
+  assert.ok((await subscription.consume({ onGap }).next()).done);
+});

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any, TypeVar, cast
@@ -218,7 +219,7 @@ class Delivery(_Work[Mode]):
     attempt: int
     """The number of this attempt, from 1."""
     is_dead_letter: bool
-    """Whether `redeliver` asked for it. Later changes of its entity may have come before."""
+    """Whether `redeliver` asked for it. Later changes of other keys may have come before."""
 
     @property
     def key(self) -> str:
@@ -279,7 +280,10 @@ class Queue(_Source[Mode]):
     def push(
         self, body: Data, *, delay: Duration | None = None, timeout: Duration | None = None
     ) -> Steps[str]:
-        """Adds a task that is due now, or after `delay`. Returns its id."""
+        """Adds a task that is due now, or after `delay`. Returns its id.
+
+        Raises `NotFoundError` unless the queue was created.
+        """
         arguments: dict[str, object] = {"name": self.name, "body": body}
         return str((yield self._named("enqueue", timeout, arguments, delay=delay)))
 
@@ -301,9 +305,9 @@ class Queue(_Source[Mode]):
             time_limit: Time after which an attempt fails; none by default. `async with task` then
                 cancels its body and raises `TimedOutError`. A blocking body runs on.
             lease: Time for which a task outlasts a dead worker; 30 s by default, at least 1 s.
-            attempts: Attempts after which a task is dead; 10 by default.
+            attempts: Attempts after which a task is dead; 100 by default, or seven hours.
             backoff_min: Wait after the first failure, which then doubles; 0.1 s by default.
-            backoff_max: The longest such wait; 30 s by default.
+            backoff_max: The longest such wait; 5 min by default.
         """
         retries = {"attempts": attempts, "backoff_min": backoff_min, "backoff_max": backoff_max}
         return self._tasks(drain=drain, time_limit=time_limit, lease=lease, **retries)
@@ -371,7 +375,8 @@ class Subscription(_Source[Mode]):
     ) -> Steps[bool]:
         """Subscribes to the client's keyspace. Returns false, and changes nothing, if it exists.
 
-        A cluster's first subscription needs the role `operate`.
+        Raises `ConflictError` if that one has another keyspace, `prefix` or `with_before`. A
+        cluster's first subscription needs the role `operate`.
 
         Args:
             prefix: Restricts the changes to keys that begin with it.
@@ -380,7 +385,7 @@ class Subscription(_Source[Mode]):
             with_before: Also delivers the entry that each change replaced.
             keep: How long unacknowledged changes are kept; 24 h by default.
             ack_timeout: Time after which a delivery without an answer fails; 30 s by default.
-            attempts: Attempts after which a change becomes a dead letter; 10 by default.
+            attempts: Attempts after which a change becomes a dead letter; no limit by default.
             backoff_min: Wait after the first failure, which then doubles; 0.1 s by default.
             backoff_max: The longest such wait; 30 s by default.
             timeout: The timeout of the whole call. Without it, each step has the client's.
@@ -406,7 +411,8 @@ class Subscription(_Source[Mode]):
 
         Args:
             on_gap: A plain function that is called if changes were lost, because the subscription
-                fell behind its history. Without it, a gap raises `VersionGoneError`.
+                fell behind its history. The gap comes again unless it returns. Without it, a gap
+                raises `VersionGoneError`.
         """
         return self._deliveries(on_gap)
 
@@ -423,7 +429,7 @@ class Subscription(_Source[Mode]):
 
     @call
     def redeliver(self, *, timeout: Duration | None = None) -> Steps[None]:
-        """Asks the members to deliver each present dead letter once more."""
+        """Asks the members to deliver each dead letter whose key has not changed since."""
         yield self._ask("redeliver", timeout)
 
     @call
@@ -434,7 +440,10 @@ class Subscription(_Source[Mode]):
     def _deliveries(self, on_gap: Callable[[Gap], None] | None) -> Items[Delivery[Mode]]:
         def convert(taking: Call[Any], answer: Any) -> list[Delivery[Mode]]:
             if isinstance(answer[1], int):
-                (on_gap or self._refuse_gap)(Gap(*answer))
+                result = (on_gap or self._refuse_gap)(Gap(*answer))
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("on_gap is not awaited: pass a plain function")
                 return []
             delivery = Delivery(self._calls, self._mode, taking)
             _, change, delivery.attempt, delivery.is_dead_letter = answer
@@ -446,8 +455,8 @@ class Subscription(_Source[Mode]):
     def _refuse_gap(self, gap: Gap) -> None:
         message = (
             f"subscription {self.name!r} has lost changes ({gap}): rebuild what depends on them "
-            "from a snapshot. Each of the 64 partitions raises its gap once, so pass on_gap to "
-            "consume() to go on after them, or skip to the present with "
+            "from a snapshot. The gap stays until you pass on_gap to consume(), "
+            "or skip to the present with "
             f"`coracle subscription seek {self.name} --now`"
         )
         raise create_error(message, {"kind": "VersionGone"})

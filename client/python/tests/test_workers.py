@@ -6,7 +6,13 @@ import itertools
 import threading
 
 import pytest
-from coracle_kv import Client, InvalidArgumentError, TimedOutError, UnavailableError
+from coracle_kv import (
+    Client,
+    InvalidArgumentError,
+    TimedOutError,
+    UnavailableError,
+    VersionGoneError,
+)
 from programs import DEADLINE_SECONDS, run, until
 
 NAMES = (f"workers-{number}" for number in itertools.count())
@@ -169,3 +175,28 @@ def test_sigterm_ends_a_worker_after_its_task(server, worker):
     assert run(PRELUDE + worker, server.seeds, queue.name, "busy") == "a\n"
     assert (drain(queue), queue.info().later) == ([(b"b", 1)], 0)
     assert run(PRELUDE + worker, server.seeds, queue.name, "idle") == ""
+
+
+def test_a_gap_stays_until_its_handler_has_returned(coracle):
+    kv, gaps = coracle.client(), []
+    subscription = kv.subscribe("index")
+    subscription.create(keep=60)
+    kv.put("lost", "")
+    coracle.advance(3600)
+    kv.put("kept", "")
+
+    async def never_awaited(gap):
+        gaps.append(gap)
+
+    with pytest.raises(VersionGoneError):
+        next(iter(subscription))
+    with pytest.raises(TypeError, match="plain function"):
+        next(subscription.consume(on_gap=never_awaited))
+
+    def rebuild(gap):
+        gaps.append(gap.partition)
+        if len(set(gaps)) == 64:
+            subscription.stop()
+
+    assert {it.key for it in subscription.consume(on_gap=rebuild)} <= {"kept"}
+    assert len(set(gaps)) == 64

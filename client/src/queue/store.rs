@@ -60,6 +60,19 @@ async fn create_unboxed(owner: &Keyspace, base: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Refuses to create a queue or subscription (`noun`) through a handle that names no ring, if there
+/// are several.
+pub(crate) fn check_only_ring(owner: &Keyspace, noun: &str, name: &str) -> Result<(), Error> {
+    if !owner.context.driver.watcher.routes.table().has_rings() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "the cluster has several rings, and none is named for the new {noun} {name:?}: create it \
+         through a handle of one of your keyspaces, or run `coracle {noun} create {name} -k \
+         KEYSPACE`, where -k default selects the ring default"
+    )))
+}
+
 /// Checks that a name is `[a-z0-9_-]{1,len_max}`. `noun` is `queue` or `subscription`.
 pub(crate) fn check_name(noun: &'static str, name: &str, len_max: usize) -> Result<(), Error> {
     queue_keys::check_name(noun, name, len_max).map_err(Error::of_check)

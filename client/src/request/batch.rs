@@ -21,8 +21,11 @@ use super::{CallContext, Operation, Pending};
 use crate::answer::BatchOutcome;
 use crate::busy::{Entity, EntityHash};
 use crate::cache_store::plain_name;
+use crate::client::Keyspace;
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
+use crate::queue::existence;
+use crate::session::Consistency;
 
 /// The longest pause after a first abort: about as long as a batch keeps its locks within a zone.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
@@ -162,6 +165,7 @@ impl Batch {
         items.extend_from_slice(&self.ranges);
         limits::check_commit(&items)?;
         self.check_one_ring(&items, deadline).await?;
+        self.check_queues(&items, deadline).await?;
         let Plan { entities, home, hashes } = self.plan(&items, deadline).await?;
         items[..=home].rotate_right(1);
         let keyspace: Arc<str> = Arc::from(items[0].keyspace.as_str());
@@ -214,6 +218,23 @@ impl Batch {
                     route.ring_name()
                 );
                 return Err(Error::from_fault(Fault::new(Reason::CrossRing, message), 0, true));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a push to a queue that does not exist.
+    async fn check_queues(&self, items: &[v1::CommitItem], deadline: Instant) -> Result<(), Error> {
+        for (push, item) in self.operations.iter().zip(items) {
+            if push.push_delay.is_some() {
+                let keyspace = Arc::from(item.keyspace.as_str());
+                let consistency = Consistency::Linearizable;
+                let queues = Keyspace {
+                    context: CallContext { keyspace, consistency, ..self.context.clone() },
+                };
+                let owner = push.pushed_from.as_ref().unwrap_or(&self.context.keyspace);
+                let name = String::from_utf8_lossy(&push.wire.key);
+                existence::require(&queues, &name, owner, deadline).await?;
             }
         }
         Ok(())

@@ -36,6 +36,8 @@ pub struct Member {
     shared: Arc<Shared>,
     /// The subscription's name, until the member joins.
     name: Option<String>,
+    /// The keyspace that the subscription must have, if any.
+    bound_to: Option<String>,
     has_ended: bool,
     /// Stops the background task.
     stop: Option<DropGuard>,
@@ -48,7 +50,8 @@ pub enum Message {
     /// A change to acknowledge.
     Change(Delivery),
     /// Changes may have been lost, because the subscription fell behind its history. Rebuild what
-    /// depends on them from a snapshot. Receiving a gap acknowledges it.
+    /// depends on them from a snapshot, and only then poll the member again, which acknowledges the
+    /// gap. If the member ends or leaves before that, the next one gets the gap.
     Gap {
         /// The partition, from 0 to 63. Each reports its own gap.
         partition: u8,
@@ -78,14 +81,18 @@ enum Source {
 
 impl Member {
     /// Creates a member. With an invalid name, its stream has only that error.
-    pub(super) fn new(owner: Keyspace, name: Result<String, Error>) -> Member {
+    pub(super) fn new(
+        owner: Keyspace,
+        name: Result<String, Error>,
+        bound_to: Option<String>,
+    ) -> Member {
         let client = owner.client();
         let id = format!("{:016x}{:016x}", client.random(), client.random());
         let mut state = State::new(id, Instant::now());
         state.end = name.clone().err().map(Err);
         let (state, writer, reader) = (Mutex::new(state), Notify::new(), Notify::new());
         let shared = Arc::new(Shared { state, writer, reader });
-        Member { owner, shared, name: name.ok(), has_ended: false, stop: None }
+        Member { owner, shared, name: name.ok(), bound_to, has_ended: false, stop: None }
     }
 
     /// Waits for the deliveries that are out, stores the cursors, and frees the partitions, which
@@ -105,8 +112,9 @@ impl Member {
     }
 
     fn join(&mut self, name: String) {
-        let (runner, stop) =
-            (Runner::new(self.owner.clone(), name, self.shared.clone()), CancellationToken::new());
+        let runner =
+            Runner::new(self.owner.clone(), name, self.bound_to.take(), self.shared.clone());
+        let stop = CancellationToken::new();
         self.stop = Some(stop.clone().drop_guard());
         self.owner.client().spawn(async move {
             tokio::select! {
@@ -195,8 +203,8 @@ impl Delivery {
         self.is_acknowledged = true;
     }
 
-    /// Fails the attempt. The change comes again after the subscription's backoff. After the last
-    /// attempt it becomes a dead letter in the queue `NAME-failed`.
+    /// Fails the attempt. The change comes again after the subscription's backoff. If the attempts
+    /// are limited, it becomes a dead letter in the queue `NAME-failed` after the last.
     pub fn fail(self) {}
 }
 

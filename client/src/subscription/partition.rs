@@ -46,7 +46,7 @@ pub(super) type ChangeId = (u64, Bytes);
 ///
 /// Invariants:
 /// - every change up to `received` is in `open`, is acknowledged, or lies in a gap;
-/// - stored cursors never fall, and never pass an open change or an unreported gap.
+/// - stored cursors never fall, and never pass an open change or a gap that is not acknowledged.
 pub(super) struct Partition {
     stored: Stored,
     received: Cursors,
@@ -69,7 +69,7 @@ pub(super) struct Partition {
     suspects_left: usize,
     existing: Existing,
     pub(super) retries: Retries,
-    /// Lost changes that the consumer has not heard of: above the first version, up to the second.
+    /// Lost changes whose gap is not acknowledged: above the first version, up to the second.
     gap: Option<(u64, u64)>,
     is_leaving: bool,
     /// Set while the watch leaves it out: until its changes take fewer bytes than this.
@@ -258,6 +258,13 @@ impl Partition {
         }
     }
 
+    /// Lets the cursors pass a gap that was handed out. It may have grown since.
+    pub(super) fn acknowledge_gap(&mut self, after: u64, oldest: u64) {
+        if let Some((_, upto)) = self.gap.take_if(|gap| gap.0 == after) {
+            self.gap = (upto > oldest).then_some((oldest, upto));
+        }
+    }
+
     /// Hands out what is ready. If the next attempt must be stored first and `may_count` is set,
     /// asks for that: see [`Partition::wants_count`].
     pub(super) fn offer(
@@ -269,7 +276,7 @@ impl Partition {
         if self.is_leaving {
             return None;
         }
-        if let Some((after, oldest)) = self.gap.take() {
+        if let Some((after, oldest)) = self.gap {
             return Some(Offer::Gap { after, oldest });
         }
         let id = match self.is_one_by_one() {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::letters;
 use super::partition::Partition;
-use super::shares::{Roster, Stored, encode_partition, orphan_error};
+use super::shares::{Roster, Stored, check_bound, encode_partition, orphan_error};
 use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -70,6 +70,8 @@ pub(super) struct Runner {
     /// The keyspace of the ring's subscriptions; until the runner has found that, any of the ring.
     keyspace: Keyspace,
     name: String,
+    /// The keyspace that the subscription must have, if any.
+    bound_to: Option<String>,
     id: String,
     shared: Arc<Shared>,
     /// The era whose history the partitions follow.
@@ -97,10 +99,15 @@ impl Shared {
 }
 
 impl Runner {
-    pub(super) fn new(owner: Keyspace, name: String, shared: Arc<Shared>) -> Runner {
+    pub(super) fn new(
+        owner: Keyspace,
+        name: String,
+        bound_to: Option<String>,
+        shared: Arc<Shared>,
+    ) -> Runner {
         let (client, id) = (owner.client(), shared.state.lock().id.clone());
         let era = Mutex::new(era_of(&client));
-        Runner { keyspace: owner, client, name, id, shared, era }
+        Runner { keyspace: owner, client, name, bound_to, id, shared, era }
     }
 
     /// Forgets the partitions after a switch to a cluster that may lack writes, because they may
@@ -244,6 +251,7 @@ impl Runner {
         let failover = self.client.stretch(Duration::ZERO, 5 * ROUND_TRIPS_PER_LEASE);
         put.ttl(MEMBER_TTL + failover).await.map_err(explain(&self.keyspace))?;
         let roster = self.roster().await?;
+        check_bound(self.bound_to.as_deref(), &self.name, &roster.settings)?;
         self.check_keyspace(&roster.settings).await?;
         let mut free = self.shared.state.lock().renewed(sent + failover, &roster);
         if free.is_empty() || self.shared.state.lock().wants_to_leave {
@@ -318,7 +326,7 @@ impl Runner {
             let id = (change.version, change.key.clone());
             let body = letters::encode(keyspace, as_written(change));
             let queue = letters::queue(&self.keyspace, &self.name);
-            let task = queue.push_of_any_size(body, Duration::ZERO).await?;
+            let task = queue.push_letter(body).await?;
             tracing::warn!(
                 subscription = self.name,
                 %task,

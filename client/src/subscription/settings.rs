@@ -13,6 +13,10 @@ use crate::queue::store::millis;
 /// Longest time to acknowledge a change, during which its entity stands still.
 pub(super) const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
+/// The attempts and the backoff, in milliseconds, that clients up to 0.6.0 store if their user names
+/// none. They ask for no dead letters.
+const UNASKED: (u32, u64, u64) = (10, 100, 30_000);
+
 /// The settings that [`Subscription::set`](super::Subscription::set) can change.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
@@ -21,14 +25,14 @@ pub struct Settings {
     pub keep: Duration,
     /// The time after which a delivery without an answer fails, up to a day. Default 30 s.
     pub ack_timeout: Duration,
-    /// The attempts at a change before it becomes a dead letter.
+    /// The attempts at a change before it becomes a dead letter. By default it never does.
     pub retries: Retries,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
         let (keep, ack_timeout) = (Duration::from_secs(24 * 3_600), Duration::from_secs(30));
-        Settings { keep, ack_timeout, retries: Retries::default() }
+        Settings { keep, ack_timeout, retries: Retries::OF_CHANGES }
     }
 }
 
@@ -44,9 +48,10 @@ impl Settings {
             keep: Duration::from_millis(record.keep_ms.min(KEEP_MS_MAX)),
             ack_timeout: span(record.ack_timeout_ms, ack_timeout, ACK_TIMEOUT_MAX),
             retries: Retries {
-                attempts: match record.attempts_max {
-                    0 => retries.attempts,
-                    attempts => attempts,
+                attempts: match (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms)
+                {
+                    (0, ..) | UNASKED => retries.attempts,
+                    (attempts, ..) => attempts,
                 },
                 backoff_min: span(record.backoff_min_ms, retries.backoff_min, BACKOFF_MAX),
                 backoff_max: span(record.backoff_max_ms, retries.backoff_max, BACKOFF_MAX),
@@ -56,7 +61,8 @@ impl Settings {
 
     /// Checks the settings, and writes them into a record.
     pub(super) fn store(self, record: &mut v1::SubscriptionRecord) -> Result<(), Error> {
-        self.retries.check()?;
+        let retries = self.retries.or(Retries::OF_CHANGES);
+        retries.check()?;
         for (name, span, max) in [
             ("keep", self.keep, Duration::from_millis(KEEP_MS_MAX)),
             ("ack_timeout", self.ack_timeout, ACK_TIMEOUT_MAX),
@@ -70,9 +76,13 @@ impl Settings {
         }
         record.keep_ms = millis(self.keep);
         record.ack_timeout_ms = millis(self.ack_timeout);
-        record.attempts_max = self.retries.attempts;
-        record.backoff_min_ms = millis(self.retries.backoff_min);
-        record.backoff_max_ms = millis(self.retries.backoff_max);
+        record.attempts_max = retries.attempts;
+        record.backoff_min_ms = millis(retries.backoff_min);
+        record.backoff_max_ms = millis(retries.backoff_max);
+        if (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms) == UNASKED {
+            // Zero means the same wait, and shows that somebody has asked for these attempts.
+            record.backoff_min_ms = 0;
+        }
         Ok(())
     }
 }

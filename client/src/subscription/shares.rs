@@ -120,6 +120,20 @@ pub(super) fn orphan_error(kind: ErrorKind, name: &str, keyspace: &str) -> Error
     Error::unsent(kind, message)
 }
 
+/// Refuses the subscription `name` unless it has the keyspace that its handle is bound to, if any.
+pub(super) fn check_bound(
+    bound_to: Option<&str>,
+    name: &str,
+    record: &v1::SubscriptionRecord,
+) -> Result<(), Error> {
+    let Some(own) = bound_to.filter(|own| *own != record.keyspace) else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "subscription {name:?} belongs to keyspace {:?}, not to {own:?}: use a handle of that \
+         keyspace, or create a subscription with another name",
+        record.keyspace
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -46,6 +46,8 @@ pub(super) struct State {
     tickets: u64,
     /// The partition that is asked first, so that all get their turn.
     turn: u8,
+    /// The partition and the versions of the gap that the consumer is handling.
+    gap_out: Option<(u8, u64, u64)>,
     /// The dead letter that waits for the consumer.
     pub(super) letter: Option<Letter>,
     /// Dead letters are being redelivered, so one may be taken and not yet deleted.
@@ -93,6 +95,7 @@ impl State {
             lease_until: now,
             tickets: 0,
             turn: 0,
+            gap_out: None,
             letter: None,
             is_redelivering: false,
             consumer: None,
@@ -271,9 +274,15 @@ impl State {
         watched.filter(|(_, it)| is_in_the_way(it)).map(|(number, _)| *number).collect()
     }
 
-    /// Returns the next message, if one is ready and the lease holds.
+    /// Returns the next message, if one is ready and the lease holds. Asking acknowledges the gap
+    /// that came last.
     pub(super) fn next(&mut self, now: Instant) -> Option<Next> {
         self.active_at = now;
+        if let Some((number, after, oldest)) = self.gap_out.take()
+            && let Some(partition) = self.partitions.get_mut(&number)
+        {
+            partition.acknowledge_gap(after, oldest);
+        }
         if !self.has_lease(now) {
             return None;
         }
@@ -327,9 +336,11 @@ impl State {
         now < self.lease_until
     }
 
-    /// Returns whether the consumer has let messages wait beyond the acknowledgement timeout.
+    /// Returns whether the consumer has let messages wait beyond the acknowledgement timeout. A gap
+    /// has none, or a long rebuild would begin again and again.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.consumer.is_none()
+            && self.gap_out.is_none()
             && now >= self.active_at + self.ack_timeout()
             && self.find(Partition::has_deliveries_out).is_none()
             && self.find(Partition::has_work).is_some()
@@ -343,7 +354,10 @@ impl State {
     fn offer(&mut self, partition: u8, now: Instant, may_count: bool) -> Option<Next> {
         let (number, deadline) = (self.tickets, now + self.ack_timeout());
         match self.partitions.get_mut(&partition)?.offer(now, (number, deadline), may_count)? {
-            Offer::Gap { after, oldest } => Some(Next::Gap { partition, after, oldest }),
+            Offer::Gap { after, oldest } => {
+                self.gap_out = Some((partition, after, oldest));
+                Some(Next::Gap { partition, after, oldest })
+            }
             Offer::Change { change, attempt } => {
                 self.tickets += 1;
                 let ticket = Ticket { partition, id: (change.version, change.key.clone()), number };

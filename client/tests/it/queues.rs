@@ -97,6 +97,7 @@ async fn a_task_is_dead_after_ten_failures_or_deaths() {
     {
         let queue = start_at(version).await.1.visibility_timeout(SECOND);
         let id = queue.push("a").await.unwrap();
+        let queue = queue.retries(Retries { attempts: 10, ..Retries::default() });
         for attempt in 1..=10 {
             let task = take(&queue).await;
             assert_eq!(task.attempt(), attempt);
@@ -162,6 +163,7 @@ async fn queues_are_listed_and_mistakes_are_explained() {
     let missing = queue.push("x").await.unwrap_err();
     assert!(missing.to_string().contains("coracle queue create"), "{missing}");
     queue.create().await.unwrap();
+    client.queue("a-b").create().await.unwrap();
     client.queue("a-b").push("x").await.unwrap();
     let listed = client.queues().await.unwrap();
     assert_eq!(Vec::from_iter(listed.iter().map(|it| (&*it.name, it.due))), [("a", 0), ("a-b", 1)]);
@@ -214,6 +216,7 @@ async fn attempts_and_backoff_are_settings_of_the_worker() {
 async fn tasks_are_shown_and_deleted_without_touching_another_queue() {
     let (fake, queue) = start().await;
     let other = fake.client().await.queue("jobs-2");
+    other.create().await.unwrap();
     other.push("other").await.unwrap();
     let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
     let mut dead = Vec::new();
@@ -498,4 +501,31 @@ async fn all_dead_tasks_are_retried_once_while_they_die_again() {
     ended.0.unwrap();
     assert_eq!((retried.unwrap(), counts(&queue).await), (600, (0, 0, 601)));
     assert!(runs[..600].iter().all(|it| it.load(Ordering::Relaxed) == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_queue_that_was_created_or_has_tasks_takes_a_push() {
+    let (fake, _queue) = start().await;
+    let kv = fake.client().await;
+    let order = [Operation::put("order", ""), Operation::push("jbos", "")];
+    for error in [
+        kv.queue("jbos").push("").await.unwrap_err(),
+        kv.batch(order).await.unwrap_err(),
+        kv.transact(|tx| async move { tx.push("jbos", "") }).await.unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::NotFound);
+        assert!(error.to_string().contains("coracle queue create jbos"), "{error}");
+    }
+    assert!(kv.get("order").await.unwrap().is_none() && kv.queues().await.unwrap().len() == 1);
+
+    let old = kv.queue("old");
+    kv.keyspace("queues").put(format!("old/due/{:016}/{:032}", 1, 1), "").await.unwrap();
+    old.push("").await.unwrap();
+    fake.take_requests();
+    kv.queue("old").push("").await.unwrap();
+    assert_eq!(fake.take_requests().len(), 1);
+    assert_eq!(old.purge().await.unwrap(), 3);
+    fake.client().await.queue("old").push("").await.unwrap();
+    assert!(old.remove().await.unwrap());
+    assert_eq!(old.push("").await.unwrap_err().kind(), ErrorKind::NotFound);
 }

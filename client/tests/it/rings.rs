@@ -49,6 +49,10 @@ async fn rings_are_listed_and_a_keyspace_needs_a_known_one() {
     assert_eq!(rings[1].data_regions, ["us"]);
     let refused = kv.admin().create_keyspace_in("asia", NewKeyspace::new("a"), true).await;
     assert_eq!(refused.expect_err("no such ring").kind(), ErrorKind::NotFound);
+    let unnamed = kv.admin().create_keyspace(NewKeyspace::new("a")).await.expect_err("no ring");
+    assert!(unnamed.to_string().contains("several rings (default, us)"), "{unnamed}");
+    kv.admin().create_keyspace_in("default", NewKeyspace::new("a"), true).await.expect("named");
+    kv.admin().create_keyspace(NewKeyspace::new("users-us")).await.expect("it exists");
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,7 +127,16 @@ async fn a_write_over_two_rings_is_not_sent_but_a_read_is() {
 #[tokio::test(start_paused = true)]
 async fn each_ring_has_its_own_queues_and_subscriptions() {
     let (fake, kv, users) = two_rings().await;
-    kv.queue("mail").create().await.expect("a queue");
+    let (unnamed, default) = (kv.subscribe("all"), || NewSubscription::new("default"));
+    for refused in [kv.queue("mail").create().await, unnamed.create(default()).await.map(drop)] {
+        assert_eq!(refused.expect_err("no ring is named").kind(), ErrorKind::InvalidArgument);
+    }
+    assert!(kv.keyspace("default").subscribe("all").create(default()).await.expect("a new one"));
+    assert!(!unnamed.create(default()).await.expect("an existing subscription"));
+    kv.keyspace("default").queue("mail").create().await.expect("a queue");
+    kv.queue("mail").create().await.expect("an existing queue");
+    let refused = users.queue("mail").push("0").await.expect_err("it is in another ring");
+    assert_eq!(refused.kind(), ErrorKind::NotFound);
     fake.take_requests();
     let mail = users.queue("mail");
     mail.create().await.expect("a queue");

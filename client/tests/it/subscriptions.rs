@@ -28,6 +28,11 @@ async fn start() -> (FakeCluster, Client, Subscription) {
     start_with(NewSubscription::new("default")).await
 }
 
+async fn start_with_ten_attempts() -> (FakeCluster, Client, Subscription) {
+    let retries = Retries { attempts: 10, ..Retries::default() };
+    start_with(NewSubscription::new("default").retries(retries)).await
+}
+
 async fn message(member: &mut Member) -> Message {
     let next = timeout(100 * SECOND, member.next()).await.expect("a message in time");
     next.expect("no end").expect("no error")
@@ -75,7 +80,7 @@ async fn dead_letters(client: &Client) -> Vec<v1::FailedChange> {
 
 #[tokio::test(start_paused = true)]
 async fn a_change_fails_ten_times_before_the_next_of_its_entity_comes() {
-    let (_fake, client, mailer) = start().await;
+    let (_fake, client, mailer) = start_with_ten_attempts().await;
     let (poison, next) = (put(&client, "a").await, put(&client, "a").await);
     let mut member = mailer.stream();
     for attempt in 1..=10 {
@@ -180,7 +185,7 @@ async fn a_death_repeats_only_what_was_not_acknowledged() {
 
 #[tokio::test(start_paused = true)]
 async fn of_the_changes_that_die_with_their_members_only_the_cause_becomes_a_dead_letter() {
-    let (_fake, client, mailer) = start().await;
+    let (_fake, client, mailer) = start_with_ten_attempts().await;
     for key in ["poison", "a", "b"] {
         put(&client, key).await;
     }
@@ -211,7 +216,7 @@ async fn of_the_changes_that_die_with_their_members_only_the_cause_becomes_a_dea
 
 #[tokio::test(start_paused = true)]
 async fn a_first_attempt_that_ends_in_a_death_is_not_counted() {
-    let (_fake, client, mailer) = start().await;
+    let (_fake, client, mailer) = start_with_ten_attempts().await;
     put(&client, "poison").await;
     let mut attempts = Vec::new();
     for _ in 0..13 {
@@ -330,11 +335,22 @@ async fn changes_are_kept_beyond_the_history_and_then_reported_as_gaps() {
     let lost = put(&client, "a").await;
     fake.advance(900 * SECOND);
     let later = put_many(&client, 20).await;
+    let acknowledged = mailer.info().await.unwrap().acknowledged;
+    for _ in 0..70 {
+        let mut restarted = mailer.clone().stream();
+        assert!(matches!(message(&mut restarted).await, Message::Gap { .. }));
+        restarted.leave().await.unwrap();
+    }
+    assert_eq!(mailer.info().await.unwrap().acknowledged, acknowledged);
     let (mut member, mut gaps, mut seen) = (mailer.stream(), BTreeSet::new(), Vec::new());
     while let Ok(message) = timeout(10 * SECOND, message(&mut member)).await {
         match message {
             Message::Gap { partition, after, oldest } if (after..oldest).contains(&lost) => {
-                gaps.insert(partition);
+                assert!(gaps.insert(partition));
+                if partition == 0 {
+                    // A rebuild may take longer than the timeout of a change.
+                    tokio::time::sleep(45 * SECOND).await;
+                }
             }
             Message::Gap { .. } => {}
             Message::Change(delivery) => {
@@ -372,8 +388,19 @@ async fn a_seek_moves_a_running_member_and_a_removal_ends_it() {
 async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
     let (_fake, client, mailer) = start().await;
     let new = || NewSubscription::new("default");
-    assert!(!mailer.create(new().prefix("other")).await.unwrap());
-    assert_eq!(mailer.info().await.unwrap().prefix, "");
+    assert!(!mailer.create(new().keep(600 * SECOND)).await.unwrap());
+    client.admin().create_keyspace(NewKeyspace::new("orders")).await.unwrap();
+    for other in [new().prefix("other"), new().with_before(), NewSubscription::new("orders")] {
+        assert_eq!(mailer.create(other).await.unwrap_err().kind(), ErrorKind::Conflict);
+    }
+    let foreign = client.keyspace("orders").subscribe("mailer");
+    for error in [
+        foreign.remove().await.unwrap_err(),
+        foreign.seek(None).await.unwrap_err(),
+        foreign.stream().next().await.unwrap().unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("belongs to keyspace \"default\""), "{error}");
+    }
     let short = NewKeyspace { history: Some(59 * SECOND), ..NewKeyspace::new("short") };
     client.admin().create_keyspace(short).await.unwrap();
     for wrong in [
@@ -381,7 +408,7 @@ async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
         new().keep(8 * 24 * 3_600 * SECOND),
         new().ack_timeout(Duration::ZERO),
         new().retries(Retries { attempts: 0, ..Retries::default() }),
-        new().retries(Retries { backoff_min: 60 * SECOND, ..Retries::default() }),
+        new().retries(Retries { backoff_min: 60 * SECOND, backoff_max: SECOND, attempts: 1 }),
         new().after(Version(0)),
         new().after(Version(u64::MAX)),
     ] {
@@ -420,7 +447,10 @@ async fn a_running_member_follows_set_and_then_never_gives_up() {
     assert_eq!(consume(&mut member, 1).await, []);
     let retries = Retries { attempts: Retries::FOREVER, backoff_min: SECOND, backoff_max: SECOND };
     let (old, new) = mailer.set(|settings| settings.retries = retries).await.unwrap();
-    assert_eq!((old.retries, new.retries, new.keep), (Retries::default(), retries, 600 * SECOND));
+    assert_eq!(
+        (old.retries.backoff_max, new.retries, new.keep),
+        (30 * SECOND, retries, 600 * SECOND)
+    );
     assert_eq!(consume(&mut member, 4).await, []);
     let (version, started) = (put(&client, "a").await, Instant::now());
     for attempt in 1..=40 {
@@ -436,10 +466,9 @@ async fn a_dead_letter_keeps_its_value_and_comes_once_for_each_redelivery() {
     let (fake, client, mailer) = start_with(NewSubscription::new("default").retries(once)).await;
     let value = bytes::Bytes::from(vec![7; 100 << 10]);
     let failed = client.put("a", value.clone()).await.unwrap().version;
-    let next = put(&client, "a").await;
     let mut member = mailer.clone().stream();
     delivery(&mut member).await.fail();
-    assert_eq!(consume(&mut member, 5).await, [next]);
+    assert_eq!(consume(&mut member, 5).await, []);
     member.leave().await.unwrap();
     fake.advance(300 * SECOND);
     let letter = mailer.dead_letters(5).await.unwrap().remove(0);
@@ -463,10 +492,52 @@ async fn a_dead_letter_keeps_its_value_and_comes_once_for_each_redelivery() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_has_no_last_attempt_unless_somebody_asked_for_one() {
+    let retries = Retries { backoff_min: SECOND, ..Retries::default() };
+    let (_fake, client, mailer) =
+        start_with(NewSubscription::new("default").retries(retries)).await;
+    assert_eq!(mailer.state().await.unwrap().settings.retries.attempts, Retries::FOREVER);
+    // These are the defaults that a client of 0.6.0 stores.
+    let records = client.keyspace("subscriptions");
+    let stored = records.get("mailer/settings").await.unwrap().unwrap().value;
+    let mut record = v1::SubscriptionRecord::decode(stored).unwrap();
+    (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms) = (10, 100, 30_000);
+    records.put("mailer/settings", record.encode_to_vec()).await.unwrap();
+    let (version, mut member) = (put(&client, "a").await, mailer.stream());
+    for attempt in 1..=20 {
+        assert_eq!(delivery(&mut member).await.attempt(), attempt);
+    }
+    assert_eq!(consume(&mut member, 40).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redelivery_leaves_no_older_value_behind() {
+    let once = Retries { attempts: 1, ..Retries::default() };
+    let (_fake, client, mailer) = start_with(NewSubscription::new("default").retries(once)).await;
+    let mut member = mailer.clone().stream();
+    for key in ["replaced", "overtaken"] {
+        client.put(key, "old").await.unwrap();
+        delivery(&mut member).await.fail();
+    }
+    let newer = put(&client, "replaced").await;
+    assert_eq!(consume(&mut member, 5).await, [newer]);
+    mailer.redeliver().await.unwrap();
+    let letter = delivery(&mut member).await;
+    assert_eq!(letter.change().key, "overtaken");
+    let newer = put(&client, "overtaken").await;
+    assert_eq!(consume(&mut member, 5).await, [newer]);
+    letter.ack();
+    assert_eq!(consume(&mut member, 5).await, [newer]);
+    let left = mailer.dead_letters(5).await.unwrap().into_iter().map(|letter| letter.key);
+    assert_eq!(Vec::from_iter(left), ["replaced"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_letter_without_its_value_comes_again_only_if_the_key_still_has_it() {
     let (_fake, client, mailer) = start().await;
     let (kept, replaced) = (put(&client, "a").await, put(&client, "b").await);
     put(&client, "b").await;
+    client.queue("mailer-failed").create().await.unwrap();
     for (key, Version(version)) in [("a", kept), ("b", replaced)] {
         let keyspace = "default".to_owned();
         let failed = v1::FailedChange { keyspace, key: key.into(), version, change: None };

@@ -22,10 +22,7 @@ pub(crate) fn other() -> Option<&'static str> {
 }
 
 pub(crate) async fn create_keyspace(client: &Client, new: NewKeyspace) -> Result<(), Error> {
-    match other() {
-        Some(ring) => client.admin().create_keyspace_in(ring, new, true).await.map(drop),
-        None => client.admin().create_keyspace(new).await.map(drop),
-    }
+    client.admin().create_keyspace_in(other().unwrap_or(DEFAULT_RING), new, true).await.map(drop)
 }
 
 /// Returns the keyspace of the ring's queues.
@@ -33,12 +30,17 @@ pub(crate) fn queues(client: &Client) -> Keyspace {
     client.keyspace(name_in(QUEUES, other().unwrap_or_default()))
 }
 
+/// Returns a keyspace that names the ring.
+fn owner(client: &Client) -> Keyspace {
+    other().map_or_else(|| client.keyspace("default"), |_| queues(client))
+}
+
 pub(crate) fn queue(client: &Client, name: &str) -> Queue {
-    other().map_or_else(|| client.queue(name), |_| queues(client).queue(name))
+    owner(client).queue(name)
 }
 
 pub(crate) fn subscribe(client: &Client, name: &str) -> Subscription {
-    other().map_or_else(|| client.subscribe(name), |_| queues(client).subscribe(name))
+    owner(client).subscribe(name).of_any_keyspace()
 }
 
 /// Takes a snapshot that covers the ring.

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use coracle_proto::queue::KnownQueues;
 use coracle_proto::queue_keys::{self, NAME_MAX, QueueKey};
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::KeyspaceId;
@@ -17,6 +19,7 @@ use coracle_server_request::error::mismatched;
 use coracle_server_request::queue::{check_keyspace, keyspace_name, wait_within};
 use coracle_server_request::router::Router;
 use coracle_server_security::access::Caller;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +37,7 @@ const SLACK: Duration = Duration::from_secs(2);
 pub struct Queues {
     router: Arc<Router>,
     metrics: Arc<KvMetrics>,
+    known: Arc<Mutex<KnownQueues>>,
 }
 
 /// What a call needs apart from its message.
@@ -48,7 +52,11 @@ impl Queues {
     /// Creates the service. It needs the same wrappers and message sizes as
     /// [`Kv`](crate::rpc::kv::Kv).
     pub fn new(router: Arc<Router>) -> Queues {
-        Queues { metrics: Arc::new(KvMetrics::new(router.metrics())), router }
+        Queues {
+            metrics: Arc::new(KvMetrics::new(router.metrics())),
+            router,
+            known: Arc::default(),
+        }
     }
 
     fn open<T>(&self, request: Request<T>) -> Result<(Call<'_>, T), Fault> {
@@ -88,6 +96,9 @@ impl QueueService for Queues {
             request_id: push.request_id,
             ..Default::default()
         };
+        if !self.known.lock().has(&put.keyspace, &push.queue, now_ms) {
+            Box::pin(call.require_queue(&put.keyspace, &push.queue, &put.key)).await?;
+        }
         let Answer::Put(v1::PutResponse { served, .. }) = call.serve(Operation::Put(put)).await?
         else {
             return Err(mismatched().into());
@@ -103,14 +114,13 @@ impl QueueService for Queues {
         let mut until = Instant::now() + wait_within(take.wait_ms, &call.ctx);
         let mut refusal: Option<Fault> = None;
         loop {
-            // Without an id from the caller, each take gets its own, and may store its result.
             let (is_last, take_id) = (Instant::now() >= until, take.request_id);
-            let wait_ms = if is_last || take_id.is_none() { 0 } else { take.wait_ms };
+            let wait_ms = if is_last { 0 } else { take.wait_ms };
             let v1::QueueResponse { tasks, applied, served } =
                 call.write(Kind::Take(v1::TakeRequest { wait_ms, ..take.clone() })).await?;
             if let Some(fault) = refusal.filter(|_| tasks.is_empty()) {
                 return Err(Status::from(fault));
-            } else if is_last || !tasks.is_empty() || (applied && take_id.is_some()) {
+            } else if is_last || !tasks.is_empty() || applied {
                 return Ok(Response::new(v1::TakeResponse { tasks, served }));
             }
             let wait_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
@@ -169,9 +179,31 @@ impl Call<'_> {
         map.keyspace_by_id(id).map_or(Ok(()), |keyspace| check_keyspace(&map, keyspace))
     }
 
+    /// Fails unless the caller may write the `task`, and its queue exists. A queue that only its
+    /// tasks show is marked as created, so that it outlasts them.
+    async fn require_queue(&self, keyspace: &str, queue: &str, task: &Bytes) -> Result<(), Fault> {
+        let Queues { router, known, .. } = self.service;
+        let put = |key| {
+            Operation::Put(v1::PutRequest {
+                keyspace: keyspace.to_owned(),
+                key,
+                ..Default::default()
+            })
+        };
+        let rights = self.caller.rights()?;
+        router.authorize(&rights, &put(task.clone()), &self.ctx).await?;
+        let created = QueueKey::Created.encode(queue);
+        if router.find_queue(keyspace, queue, self.ctx).await? != created {
+            // The push reports what refuses writes.
+            drop(self.serve(put(created)).await);
+        }
+        known.lock().add(keyspace, queue);
+        Ok(())
+    }
+
     /// Serves an operation as a pipeline would.
     async fn serve(&self, operation: Operation) -> Result<Answer, Fault> {
-        let Queues { router, metrics } = self.service;
+        let Queues { router, metrics, .. } = self.service;
         let (rights, bytes) = (self.caller.rights()?, operation.encoded_len() as u64);
         let timer = metrics.start_timer(&operation);
         let served = async {

@@ -12,6 +12,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
+use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::queue_service_client::QueueServiceClient;
 use coracle_server::node::Node;
 use coracle_server_base::release::Release;
@@ -101,6 +102,11 @@ async fn watch(pods: &Pods) -> Result<u64, Fault> {
     Ok(first.unwrap().resolved_version)
 }
 
+fn new_id() -> Option<v1::RequestId> {
+    let birth = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    Some(v1::RequestId { client: rand::random(), sequence: 1, birth, lowest_unanswered: 1 })
+}
+
 /// Calls Take, Extend, Finish, Fail and Wait on the first pod, and returns their errors.
 async fn queue_faults(pods: &Pods) -> [Option<Fault>; 5] {
     let mut service = QueueServiceClient::connect(pods.url(0)).await.unwrap();
@@ -115,7 +121,10 @@ async fn queue_faults(pods: &Pods) -> [Option<Fault>; 5] {
     };
     let fail = v1::FailRequest { queue: queue(), receipt: receipt(), ..Default::default() };
     let errors = [
-        service.take(v1::TakeRequest { queue: queue(), ..Default::default() }).await.err(),
+        service
+            .take(v1::TakeRequest { queue: queue(), request_id: new_id(), ..Default::default() })
+            .await
+            .err(),
         service.extend(extend).await.err(),
         service.finish(finish).await.err(),
         service.fail(fail).await.err(),
@@ -222,7 +231,13 @@ async fn until_finalizing_a_queue_serves_only_pushes() {
     until("the node has the keyspace", || nodes[0].map()?.keyspace(QUEUES).map(drop)).await;
 
     let mut service = QueueServiceClient::connect(pods.url(0)).await.unwrap();
-    service.push(v1::PushRequest { queue: "jobs".into(), ..Default::default() }).await.unwrap();
+    let push = v1::PushRequest { queue: "jobs".into(), request_id: new_id(), ..Default::default() };
+    let refused = Fault::from_status(&service.push(push.clone()).await.unwrap_err());
+    assert!(refused.message.contains("coracle queue create jobs"), "{refused}");
+    let (keyspace, key) = (QUEUES.to_owned(), "jobs/created".into());
+    let mut kv = KvServiceClient::connect(pods.url(0)).await.unwrap();
+    kv.put(v1::PutRequest { keyspace, key, ..Default::default() }).await.unwrap();
+    service.push(push).await.unwrap();
     for fault in queue_faults(&pods).await {
         let fault = fault.expect("the call is refused");
         assert_eq!(fault.reason, Reason::Unsupported, "{fault}");
@@ -231,7 +246,12 @@ async fn until_finalizing_a_queue_serves_only_pushes() {
 
     finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
     expect_active(&nodes[0], NEWEST).await;
-    let take = v1::TakeRequest { queue: "jobs".into(), wait_ms: 10_000, ..Default::default() };
+    let take = v1::TakeRequest {
+        queue: "jobs".into(),
+        wait_ms: 10_000,
+        request_id: new_id(),
+        ..Default::default()
+    };
     assert_eq!(service.take(take).await.unwrap().into_inner().tasks[0].attempt, 1);
     assert_eq!(queue_faults(&pods).await, [const { None }; 5]);
     stop_all(&pods, &nodes).await;

@@ -95,7 +95,7 @@ pub enum Subscription {
     /// Change the named settings of a subscription, and keep the others
     #[command(after_help = "Examples:\n  \
         coracle subscription set mailer --keep 3d\n  \
-        coracle subscription set mailer --attempts forever --backoff-max 5m\n\nRunning members \
+        coracle subscription set mailer --attempts 20 --backoff-max 5m\n\nRunning members \
         follow within 3 s.")]
     Set {
         /// Subscription name
@@ -110,7 +110,7 @@ pub enum Subscription {
     #[command(after_help = "Examples:\n  \
         coracle subscription seek mailer --after VERSION\n  \
         coracle subscription seek mailer --now\n\nRunning members continue from the new position. \
-        Skipped changes are never delivered.")]
+        Skipped changes are never delivered, so a\nmove ahead asks for confirmation.")]
     #[command(group(ArgGroup::new("position").required(true)))]
     Seek {
         /// Subscription name
@@ -124,6 +124,9 @@ pub enum Subscription {
         /// Skip all changes until now, and deliver the existing keys as puts
         #[arg(long, group = "position")]
         with_snapshot: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// List a subscription's dead letters: the changes that have used up their attempts
     #[command(after_help = "They are the tasks of the queue NAME-failed, so coracle queue purge \
@@ -140,7 +143,7 @@ pub enum Subscription {
     },
     /// Let the members deliver each dead letter once more
     #[command(after_help = "Example:\n  coracle subscription redeliver mailer\n\nA letter is \
-        deleted once a member acknowledges it. Later changes of its key may have come before it.")]
+        deleted once a member acknowledges it. One whose key has changed since stays\nundelivered.")]
     Redeliver {
         /// Subscription name
         name: String,
@@ -189,7 +192,7 @@ pub struct SubscriptionSettings {
     /// Time for a member to acknowledge a change (at first 30s)
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ack_timeout: Option<Duration>,
-    /// Attempts before a change becomes a dead letter, or forever (at first 10)
+    /// Attempts before a change becomes a dead letter, or forever (at first forever)
     #[arg(long, value_name = "N", value_parser = parse_attempts)]
     pub attempts: Option<u32>,
     /// Wait after a change's first failure; it doubles with each (at first 100ms)
@@ -237,7 +240,7 @@ pub struct ListTasks {
 pub enum Queue {
     /// Create a queue
     #[command(after_help = "Example:\n  coracle queue create thumbnails\n\nAlso creates the \
-        keyspace queues, if it is missing.")]
+        keyspace queues, if it is missing. With several rings, a new queue needs -k.")]
     Create {
         /// Queue name: a to z, 0 to 9, _ and -
         name: String,

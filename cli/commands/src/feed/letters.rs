@@ -52,7 +52,7 @@ pub(super) async fn list(
     output: &Output,
 ) -> Result<(), Failure> {
     let what = || format!("list the dead letters of {name:?}");
-    let subscription = scope.handle().subscribe(name);
+    let subscription = scope.subscription(name);
     let letters = subscription.dead_letters(usize::from(limit)).await;
     let letters = letters.map_err(|error| failures::call(what(), &error))?;
     if letters.is_empty() {
@@ -68,16 +68,11 @@ pub(super) async fn redeliver(scope: &Scope, name: &str, output: &Output) -> Res
     let what = || format!("redeliver the dead letters of {name:?}");
     let queue = scope.handle().queue(format!("{name}-failed")).info().await;
     let letters = queue.map_err(|error| failures::call(what(), &error))?.due;
-    scope
-        .handle()
-        .subscribe(name)
-        .redeliver()
-        .await
-        .map_err(|error| failures::change(what(), &error))?;
+    scope.subscription(name).redeliver().await.map_err(|error| failures::change(what(), &error))?;
     output.item("Redelivery", &RedeliveryView { name, letters }, || {
         format!(
-            "the members of {name} will deliver {} once more; coracle subscription dead {name}{} \
-             lists what is left",
+            "the members of {name} will deliver {} once more, except those whose keys have changed \
+             since; coracle subscription dead {name}{} lists what is left",
             count_of(letters, "dead letter"),
             scope.flag()
         )

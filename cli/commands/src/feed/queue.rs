@@ -76,7 +76,7 @@ pub(super) async fn run(command: Queue, scope: &Scope, output: &Output) -> Resul
     let handle = scope.handle();
     match command {
         Queue::Create { name } => {
-            let (queue, what) = (handle.queue(name.as_str()), format!("create queue {name:?}"));
+            let (queue, what) = (scope.new_queue(&name), format!("create queue {name:?}"));
             queue.create().await.map_err(|error| failures::change(what, &error))?;
             let created = info(&queue, &name).await?;
             output.item("Queue", &created, || format!("queue {name} is ready"))

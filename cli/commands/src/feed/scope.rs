@@ -1,7 +1,7 @@
 //! Selects the ring whose queues and subscriptions a command means.
 
 use coracle_client::admin::RingInfo;
-use coracle_client::{Client, Keyspace};
+use coracle_client::{Client, Keyspace, Queue, Subscription};
 use coracle_proto::layout::DEFAULT_RING;
 
 use crate::args::{Global, RingOf};
@@ -15,6 +15,8 @@ pub(super) struct Scope {
     pub(super) client: Client,
     /// The keyspace that the flag or the context names.
     pub(super) keyspace: String,
+    /// Whether they name one.
+    is_named: bool,
     /// The name of its ring, if there are several.
     ring: Option<String>,
 }
@@ -25,12 +27,28 @@ impl Scope {
         let (target, client) = admin::client(global).await?;
         let keyspace = keyspace_name(&target, args.keyspace.as_deref());
         let ring = ring_of(&rings::list(&client).await?, &keyspace)?;
-        Ok(Scope { client, keyspace, ring })
+        let is_named = args.keyspace.is_some() || target.keyspace.is_some();
+        Ok(Scope { client, keyspace, is_named, ring })
     }
 
     /// Returns a handle that leads to the ring's queues and subscriptions.
     pub(super) fn handle(&self) -> Keyspace {
         self.client.keyspace(if self.ring.is_some() { self.keyspace.as_str() } else { "default" })
+    }
+
+    /// Returns a subscription to any keyspace of the ring.
+    pub(super) fn subscription(&self, name: &str) -> Subscription {
+        self.handle().subscribe(name).of_any_keyspace()
+    }
+
+    /// Returns a queue to create, which the client refuses if none of several rings is named.
+    pub(super) fn new_queue(&self, name: &str) -> Queue {
+        if self.is_named { self.handle().queue(name) } else { self.client.queue(name) }
+    }
+
+    /// Likewise returns a subscription to create.
+    pub(super) fn new_subscription(&self, name: &str) -> Subscription {
+        if self.is_named { self.handle().subscribe(name) } else { self.client.subscribe(name) }
     }
 
     /// Returns what a suggested command needs in order to mean the same ring.

@@ -88,7 +88,7 @@ pub(super) async fn run(
                     "add --keep, --ack-timeout, --attempts, --backoff-min or --backoff-max",
                 ));
             }
-            let set = handle.subscribe(name.as_str()).set(|it| *it = settings.over(*it)).await;
+            let set = scope.subscription(&name).set(|it| *it = settings.over(*it)).await;
             let what = format!("change subscription {name:?}");
             let (old, new) = set.map_err(|error| failures::change(what, &error))?;
             let view =
@@ -111,8 +111,8 @@ pub(super) async fn run(
             let views: Vec<SubscriptionView> = listed.into_iter().map(view).collect();
             output.list("SubscriptionList", COLUMNS, &views)
         }
-        Subscription::Seek { name, after, with_snapshot, .. } => {
-            seek(scope, &name, after.map(Version), with_snapshot, output).await
+        Subscription::Seek { name, after, with_snapshot, yes, .. } => {
+            seek(scope, &name, after.map(Version), with_snapshot, yes, output).await
         }
         Subscription::Dead { name, limit, encoding } => {
             letters::list(scope, &name, limit, encoding, output).await
@@ -125,7 +125,7 @@ pub(super) async fn run(
 async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Result<(), Failure> {
     let (name, keyspace) = (args.name.as_str(), &scope.keyspace);
     let (subscription, what) =
-        (scope.handle().subscribe(name), format!("create subscription {name:?}"));
+        (scope.new_subscription(name), format!("create subscription {name:?}"));
     let prefix = decode(&args.addressing, "--prefix", &args.prefix)?;
     let Settings { keep, ack_timeout, retries, .. } = args.settings.over(Settings::default());
     let mut new = NewSubscription::new(keyspace.as_str()).prefix(prefix.clone());
@@ -146,7 +146,7 @@ async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Re
     let is_new = subscription.create(new).await.map_err(|error| Failure::change(what, &error))?;
     let state = read(scope, name).await?;
     if !is_new {
-        check_same(&state, scope, &prefix, args)?;
+        check_same(&state, scope, args)?;
     }
     let view = view(state);
     output.item("Subscription", &view, || {
@@ -157,35 +157,21 @@ async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Re
     })
 }
 
-/// Fails if an existing subscription is not the one that `create` describes.
+/// Fails if an existing subscription has other settings than those that `create` names.
 fn check_same(
     state: &SubscriptionState,
     scope: &Scope,
-    prefix: &Bytes,
     args: &CreateSubscription,
 ) -> Result<(), Failure> {
-    let (name, info, flag) = (&args.name, &state.info, scope.flag());
-    let refusal = |what: String, next: String| {
-        let what = format!("subscription {name} exists with other settings: {what}");
-        Failure::new(Exit::Precondition, what).next(next)
-    };
-    if info.keyspace != scope.keyspace
-        || info.prefix != *prefix
-        || state.with_before != args.with_before
-    {
-        let (keyspace, prefix) = (escape(info.keyspace.as_bytes()), escape(&info.prefix));
-        let before = if state.with_before { "with" } else { "without" };
-        return Err(refusal(
-            format!("keyspace {keyspace}, prefix \"{prefix}\", {before} --with-before"),
-            format!("choose another name, or first run coracle subscription rm {name}{flag}"),
-        ));
-    }
-    let changes = differences(state.settings, args.settings.over(state.settings));
+    let (name, flag) = (&args.name, scope.flag());
+    let changes = differences(state.settings, args.settings.over(state.settings)).join(", ");
     if changes.is_empty() {
         return Ok(());
     }
-    let what = format!("this would change {}", changes.join(", "));
-    Err(refusal(what, format!("change them with coracle subscription set {name}{flag}")))
+    let what =
+        format!("subscription {name} exists with other settings: this would change {changes}");
+    Err(Failure::new(Exit::Precondition, what)
+        .next(format!("change them with coracle subscription set {name}{flag}")))
 }
 
 async fn seek(
@@ -193,13 +179,18 @@ async fn seek(
     name: &str,
     after: Option<Version>,
     with_snapshot: bool,
+    yes: bool,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (subscription, what) =
-        (scope.handle().subscribe(name), format!("move subscription {name:?}"));
+    let (subscription, what) = (scope.subscription(name), format!("move subscription {name:?}"));
     let previous = read(scope, name).await?.info;
     if let Some(version) = after {
         check_readable(&scope.client, &previous.keyspace, &previous.prefix, version, &what).await?;
+    }
+    if !yes && after.is_none_or(|after| after > previous.acknowledged) {
+        let what = format!("moving subscription {name:?} ahead drops unacknowledged changes");
+        let mismatch = "nothing was moved: that is not the subscription's name";
+        prompt::confirm_name(name, &what, "pass --yes", mismatch, output).await?;
     }
     let moved = match with_snapshot {
         true => subscription.seek_to_snapshot().await,
@@ -244,7 +235,7 @@ async fn remove(scope: &Scope, name: &str, yes: bool, output: &Output) -> Result
         let mismatch = "nothing was removed: that is not the subscription's name";
         prompt::confirm_name(name, &what, "pass --yes", mismatch, output).await?;
     }
-    let removed = scope.handle().subscribe(name).remove().await;
+    let removed = scope.subscription(name).remove().await;
     let removed = removed
         .map_err(|error| failures::change(format!("remove subscription {name:?}"), &error))?;
     output.item("SubscriptionRemoval", &RemovalView { name, removed }, || match removed {
@@ -254,7 +245,7 @@ async fn remove(scope: &Scope, name: &str, yes: bool, output: &Output) -> Result
 }
 
 async fn read(scope: &Scope, name: &str) -> Result<SubscriptionState, Failure> {
-    let state = scope.handle().subscribe(name).state().await;
+    let state = scope.subscription(name).state().await;
     state.map_err(|error| failures::call(format!("read subscription {name:?}"), &error))
 }
 

@@ -164,12 +164,15 @@ async fn subscriptions(bench: &Fixture, version: &str) {
     run(bench, "subscription create late -k orders --after 5", 8).await;
     run(bench, "subscription seek mailer --after 5", 8).await;
     run(bench, "subscription set mailer", 2).await;
-    let (set, _) = run(bench, "subscription set mailer --attempts forever", 0).await;
-    assert_eq!(set, "subscription mailer: --attempts from 10 to forever\n");
+    let (set, _) = run(bench, "subscription set mailer --attempts 10", 0).await;
+    assert_eq!(set, "subscription mailer: --attempts from forever to 10\n");
     assert_eq!(run(bench, "subscription dead mailer --no-headers", 0).await.0, "");
     run(bench, "subscription dead nobody", 1).await;
     assert_eq!(json(bench, "subscription redeliver mailer").await["letters"], 0);
-    assert_eq!(json(bench, "subscription seek mailer --with-snapshot").await["state"], "loading");
+    assert_eq!(
+        json(bench, "subscription seek mailer --with-snapshot --yes").await["state"],
+        "loading"
+    );
     let (again, _) = run(bench, create, 0).await;
     assert!(again.contains("already exists") && again.contains("for 2h"), "{again}");
     run(bench, "subscription create Mailer -k orders", 2).await;
@@ -179,7 +182,8 @@ async fn subscriptions(bench: &Fixture, version: &str) {
     let mailer = &list["items"][0];
     assert!(mailer["acknowledged"] == version && mailer["prefix"]["utf8"] == "7/", "{list}");
     assert!(mailer["keepMs"] == 7_200_000 && mailer["members"] == 0, "{list}");
-    let moved = json(bench, "subscription seek mailer --now").await;
+    assert!(run(bench, "subscription seek mailer --now", 2).await.1.contains("--yes"));
+    let moved = json(bench, "subscription seek mailer --now --yes").await;
     let number = |text: &str| text.parse::<u64>().unwrap();
     assert!(number(moved["acknowledged"].as_str().unwrap()) > number(version), "{moved}");
     until("the node measures the lag", DEADLINE, async || {
@@ -209,6 +213,7 @@ async fn subscriptions(bench: &Fixture, version: &str) {
 async fn retry_all_runs_each_task_once(bench: &Fixture) {
     let kv = bench.cluster.client();
     let queue = kv.queue("hooks").retries(Retries { attempts: 1, ..Retries::default() });
+    queue.create().await.unwrap();
     let pushes = (0..600).map(|_| Operation::push("hooks", "a"));
     assert!(kv.batch(pushes).await.unwrap().applied.is_some());
     let (runs, ran) = std::sync::mpsc::channel();
@@ -230,7 +235,9 @@ async fn retry_all_runs_each_task_once(bench: &Fixture) {
 
 async fn queues(bench: &Fixture) {
     run(bench, "queue create thumbnails", 0).await;
+    assert!(run(bench, "queue push thumbnail a", 1).await.1.contains("no queue \"thumbnail\""));
     let queue = bench.cluster.client().queue("thumbnails");
+    let queue = queue.retries(Retries { attempts: 10, ..Retries::default() });
     for body in ["a.jpg", "b.jpg", "c.jpg"] {
         queue.push(body).await.unwrap();
     }

@@ -68,7 +68,7 @@ async fn a_ring_keeps_its_data_in_its_region() {
 }
 
 async fn create(bench: &Fixture) {
-    let refused = bench.line("ring create us --regions ida", 8).await;
+    let refused = bench.line("ring create us --regions ida --timeout 3s", 8).await;
     assert!(refused.contains("the regions are fra, iad"), "{refused}");
     bench.line("ring create us --regions iad --dry-run", 0).await;
     assert_eq!(bench.items("ring ls").await.len(), 1);
@@ -100,7 +100,9 @@ async fn use_keys_and_queues(bench: &Fixture) {
     bench.line("get torn", 3).await;
     bench.line(&format!("get torn-{MARK} -k users-us"), 3).await;
 
+    assert!(bench.line("queue create mails", 2).await.contains("-k KEYSPACE"));
     bench.line("queue create mails -k users-us", 0).await;
+    bench.line(&format!("queue push mails {MARK}"), 1).await;
     bench.line(&format!("queue push mails {MARK} -k users-us"), 0).await;
     bench.line(&format!("queue push mails {MARK} -k users-su"), 1).await;
     assert!(bench.line("queue peek mails -k users-us", 0).await.contains(MARK));
@@ -158,7 +160,7 @@ async fn remove_an_empty_ring(bench: &mut Fixture) {
 async fn refuse_removal(bench: &Fixture) {
     bench.line("ring rm us", 8).await;
     bench.line("ring rm su", 2).await;
-    bench.line("backup end us", 0).await;
+    bench.line("backup end us --yes", 0).await;
     for keyspace in ["users-us", "users-then", "queues-us"] {
         bench.line(&format!("keyspace delete {keyspace} --yes"), 0).await;
     }

@@ -15,7 +15,7 @@ fn partition() -> Partition {
     let cursors = vec![arc_of(0, 1)];
     let record = v1::PartitionRecord { owner: "a".to_owned(), cursors, ..Default::default() };
     let cursors = Cursors::from_wire(0, &record.cursors).unwrap();
-    Partition::new(Stored { number: 0, record, cursors, lease: Version(1) }, 0, Retries::default())
+    Partition::new(Stored { number: 0, record, cursors, lease: Version(1) }, 0, Retries::OF_CHANGES)
 }
 
 fn change(entity: u64, key: u64, version: u64) -> v1::Change {
@@ -42,7 +42,7 @@ fn id(change: &v1::Change) -> ChangeId {
 
 /// Returns a partition that has started from the record, and received all changes.
 fn successor(of: &Partition, changes: &[v1::Change]) -> Partition {
-    let mut next = Partition::new(of.stored.clone(), 0, Retries::default());
+    let mut next = Partition::new(of.stored.clone(), 0, Retries::OF_CHANGES);
     changes.iter().for_each(|change| next.receive(change.clone()));
     next.resolve(1_000, &[]);
     next
@@ -93,7 +93,7 @@ fn what_a_pause_drops_comes_again_once_and_in_order() {
         };
         changes.sort_by_key(id);
         stored.record.existing = is_load.then(v1::ExistingKeys::default);
-        let mut partition = Partition::new(stored, 0, Retries::default());
+        let mut partition = Partition::new(stored, 0, Retries::OF_CHANGES);
         let (mut open, mut out, mut now) = (changes.clone(), Vec::new(), Instant::now());
         for _ in 0..3_000 {
             now += BACKOFF_MAX;
@@ -158,22 +158,27 @@ fn a_second_attempt_waits_for_a_resolved_version_and_for_its_count() {
 }
 
 #[test]
-fn cursors_pass_a_gap_only_once_it_is_reported() {
+fn cursors_pass_a_gap_only_once_it_is_acknowledged() {
     let (mut partition, now) = (partition(), Instant::now());
     partition.skip_to(9);
     assert!(partition.unsaved(false).is_none());
     assert_eq!(partition.offer(now, (0, now), true), Some(Offer::Gap { after: 1, oldest: 9 }));
+    assert!(partition.unsaved(false).is_none());
+    partition.skip_to(12);
+    partition.acknowledge_gap(1, 9);
     assert_eq!(partition.unsaved(false).unwrap().record.cursors, [arc_of(0, 9)]);
+    assert_eq!(partition.offer(now, (0, now), true), Some(Offer::Gap { after: 9, oldest: 12 }));
 }
 
 #[test]
-fn existing_keys_are_given_up_only_once_their_gap_is_reported() {
+fn existing_keys_are_given_up_only_once_their_gap_is_acknowledged() {
     let (mut stored, now) = (partition().stored, Instant::now());
     stored.record.existing = Some(v1::ExistingKeys::default());
-    let mut partition = Partition::new(stored, 0, Retries::default());
+    let mut partition = Partition::new(stored, 0, Retries::OF_CHANGES);
     partition.skip_to(9);
     assert!(partition.unsaved(true).unwrap().record.existing.is_some());
     assert_eq!(partition.offer(now, (0, now), true), Some(Offer::Gap { after: 1, oldest: 9 }));
+    partition.acknowledge_gap(1, 9);
     assert_eq!(partition.unsaved(true).unwrap().record.existing, None);
 }
 
@@ -195,7 +200,7 @@ fn drain(partition: &mut Partition, now: Instant) -> usize {
 
 #[test]
 fn a_death_makes_only_the_start_of_a_backlog_suspect() {
-    let mut partition = Partition::new(partition().stored, 1_000, Retries::default());
+    let mut partition = Partition::new(partition().stored, 1_000, Retries::OF_CHANGES);
     (2..900).for_each(|version| partition.receive(change(version % 24, 0, version)));
     partition.resolve(1_000, &[]);
     assert_eq!(drain(&mut partition, Instant::now()), SUSPECTS_MAX);
@@ -204,7 +209,7 @@ fn a_death_makes_only_the_start_of_a_backlog_suspect() {
 #[test]
 fn a_failed_existing_key_keeps_its_attempts_and_slows_no_later_one() {
     let scan = |stored: Stored| {
-        let mut partition = Partition::new(stored, 0, Retries::default());
+        let mut partition = Partition::new(stored, 0, Retries::OF_CHANGES);
         (0..9).for_each(|entity| partition.receive_existing(change(entity, 0, 1)));
         partition.scanned(1, None);
         partition

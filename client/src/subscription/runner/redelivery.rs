@@ -2,9 +2,13 @@
 //!
 //! A member takes a letter as a worker takes a task. That moves it beyond the time in the settings,
 //! so each request delivers it once, and it stays a dead letter unless it is acknowledged.
+//!
+//! A letter comes out of order. So it comes only while its key is as the letter says, and if the
+//! key changes during the delivery, its new state follows.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::v1;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -74,29 +78,50 @@ impl Runner {
         task: Task,
         record: &v1::SubscriptionRecord,
     ) -> Result<(), Error> {
-        let (acknowledge, acknowledged) = oneshot::channel();
-        match self.change_of(&task, record).await? {
-            Some(change) => {
-                self.shared.state.lock().letter = Some(Letter { change, acknowledge });
-                self.shared.wake_consumer();
-            }
+        let is_acknowledged = match self.change_of(&task, record).await? {
+            Some(change) => self.deliver_until_current(change, &record.keyspace).await?,
             None => {
                 tracing::warn!(
                     subscription = self.name,
                     task = %task.id(),
-                    "a dead letter stays: its value is gone, or it is not of the subscribed keys"
+                    "a dead letter stays: its key has changed since, or is not subscribed to"
                 );
-                drop(acknowledge);
+                false
             }
-        }
-        match acknowledged.await {
-            Ok(()) => task.done().await?,
-            Err(_) => task.retry_after(FAILED_DELAY).await?,
+        };
+        match is_acknowledged {
+            true => task.done().await?,
+            false => task.retry_after(FAILED_DELAY).await?,
         };
         Ok(())
     }
 
-    /// Returns a letter's change. One without its value gets the key's, if that is still the same.
+    /// Delivers a change, and then its key's state for as long as that differs: a later change may
+    /// have overtaken it. Returns whether all were acknowledged.
+    async fn deliver_until_current(
+        &self,
+        mut change: v1::Change,
+        keyspace: &str,
+    ) -> Result<bool, Error> {
+        loop {
+            let (acknowledge, acknowledged) = oneshot::channel();
+            self.shared.state.lock().letter = Some(Letter { change: change.clone(), acknowledge });
+            self.shared.wake_consumer();
+            if acknowledged.await.is_err() {
+                return Ok(false);
+            }
+            let entry = self.current(keyspace, &change.key).await?;
+            if is_same(entry.as_ref(), change.entry.as_ref()) {
+                return Ok(true);
+            }
+            // A deletion leaves no version, so it gets the lowest possible one.
+            let version = entry.as_ref().map_or(change.version + 1, |entry| entry.version);
+            change = v1::Change { key: change.key, version, entry, ..Default::default() };
+        }
+    }
+
+    /// Returns a letter's change, if its key is still as that has left it. A letter without its
+    /// value gets the key's.
     async fn change_of(
         &self,
         task: &Task,
@@ -107,15 +132,28 @@ impl Runner {
         if failed.keyspace != record.keyspace || !failed.key.starts_with(&record.prefix) {
             return Ok(None);
         }
-        if failed.change.is_some() {
-            return Ok(failed.change);
-        }
-        let (key, version) = (failed.key, failed.version);
-        let entry = store::open(&self.client, &record.keyspace).get(key.clone()).await?;
-        Ok(entry.filter(|entry| entry.version.0 == version).map(|entry| {
-            let expires_at_ms = entry.expires_at_ms.unwrap_or(0);
-            let entry = Some(v1::Entry { value: entry.value, version, expires_at_ms });
-            v1::Change { key, version, entry, ..Default::default() }
+        let v1::FailedChange { key, version, change, .. } = failed;
+        let entry = self.current(&record.keyspace, &key).await?;
+        Ok(match change {
+            Some(change) => is_same(entry.as_ref(), change.entry.as_ref()).then_some(change),
+            None if entry.as_ref().is_some_and(|entry| entry.version == version) => {
+                Some(v1::Change { key, version, entry, ..Default::default() })
+            }
+            None => None,
+        })
+    }
+
+    async fn current(&self, keyspace: &str, key: &Bytes) -> Result<Option<v1::Entry>, Error> {
+        let entry = store::open(&self.client, keyspace).get(key.clone()).await?;
+        Ok(entry.map(|entry| v1::Entry {
+            value: entry.value,
+            version: entry.version.0,
+            expires_at_ms: entry.expires_at_ms.unwrap_or(0),
         }))
     }
+}
+
+/// Returns whether two states of a key differ at most in their versions.
+fn is_same(one: Option<&v1::Entry>, other: Option<&v1::Entry>) -> bool {
+    one.map(|it| (&it.value, it.expires_at_ms)) == other.map(|it| (&it.value, it.expires_at_ms))
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{Actor, Workload, number_in, outcome_of};
 use crate::checker::Violation;
-use crate::checker::queues::{self, EXTENSION, LEASE, QueueOp, SLACK, TASKS_MAX};
+use crate::checker::queues::{self, ATTEMPTS_MAX, EXTENSION, LEASE, QueueOp, SLACK, TASKS_MAX};
 use crate::history::calls::{Call, CallEnd, Calls};
 use crate::ring;
 
@@ -148,7 +148,8 @@ pub(super) async fn tasks_in(scan: Scan, queue: &str) -> Result<Vec<(Bytes, Task
 
 impl Worker {
     fn new(number: u32, client: &Client, lease: Duration, calls: Calls<QueueOp>) -> Worker {
-        let retries = Retries { backoff_min: BACKOFF, backoff_max: BACKOFF, ..Retries::default() };
+        let retries =
+            Retries { attempts: ATTEMPTS_MAX, backoff_min: BACKOFF, backoff_max: BACKOFF };
         let queue = ring::queue(client, Queues::NAME).visibility_timeout(lease).retries(retries);
         let queue = if number == OLD_WORKER { queue.with_own_moves() } else { queue };
         Worker { number, client: client.clone(), queue, calls }

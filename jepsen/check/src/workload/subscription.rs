@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::queue::stored_tasks;
 use super::{Actor, Workload, number_in, outcome_of, until_stopped};
 use crate::checker::Violation;
+use crate::checker::queues::ATTEMPTS_MAX;
 use crate::checker::subscriptions::{self, SubscriptionOp};
 use crate::history::calls::{Call, CallEnd, Calls};
 use crate::ring;
@@ -42,7 +43,8 @@ impl Workload for Subscriptions {
         keyspace.history = Some(Duration::from_millis(subscriptions::HISTORY_MS));
         ring::create_keyspace(&client, keyspace).await?;
         // A short backoff, so that dead letters arise within a run.
-        let retries = Retries { backoff_max: Duration::from_secs(2), ..Retries::default() };
+        let (attempts, backoff_max) = (ATTEMPTS_MAX, Duration::from_secs(2));
+        let retries = Retries { attempts, backoff_max, ..Retries::default() };
         let new = NewSubscription::new(Self::NAME).retries(retries);
         ring::subscribe(&client, Self::NAME).create(new).await.map(drop)
     }

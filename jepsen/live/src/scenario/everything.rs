@@ -56,7 +56,7 @@ async fn all_steps(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     step(testbed, "lose the cluster and restore it", recovery::run).await?;
     // `doctor` would go on reporting the quota, and the restored subscription of the stopped load.
     testbed.operator.run("limit rm small").await?;
-    testbed.operator.run("subscription seek subscription --now").await
+    testbed.operator.run("subscription seek subscription --now --yes").await
 }
 
 /// Runs a step, and then checks what must hold after each.

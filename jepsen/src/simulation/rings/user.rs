@@ -100,7 +100,7 @@ pub(super) async fn set_up(client: &Client, ring: Ring) -> Result<(), Error> {
 pub(super) async fn unsubscribe(client: &Client, ring: Ring) -> Result<(), Error> {
     let notes = client.keyspace(ring.notes());
     for info in notes.subscriptions().await? {
-        notes.subscribe(info.name).remove().await?;
+        notes.subscribe(info.name).of_any_keyspace().remove().await?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::queue::{WAIT_MAX, pushed_id};
+use coracle_proto::queue_keys;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{META_SHARD, NodeId};
 use coracle_proto::v1;
@@ -18,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::context::RequestContext;
 use crate::router::{ForwardError, Router};
+use crate::scan::Scan;
 
 /// Time that a wait leaves of its call's deadline, for its answer and a take. It is at most half.
 const RESERVE: Duration = Duration::from_secs(2);
@@ -45,6 +47,34 @@ impl Router {
         checked.map_err(|error| crate::error::from_group(None, META_SHARD, None, error))?;
         let id = id.unwrap_or_else(|| self.parts.ids.issue(META_SHARD).id);
         Ok((self.now_ms(), pushed_id(&id)))
+    }
+
+    /// Returns the first key of a queue, which shows that it was created or has tasks.
+    pub async fn find_queue(
+        self: &Arc<Self>,
+        keyspace: &str,
+        queue: &str,
+        ctx: RequestContext,
+    ) -> Result<Bytes, Fault> {
+        let request = v1::ScanRequest {
+            keyspace: keyspace.to_owned(),
+            prefix: queue_keys::prefix(queue),
+            keys_only: true,
+            limit: 1,
+            ..Default::default()
+        };
+        let mut scan = Scan::begin(self.clone(), request, ctx).await?;
+        while let Some(page) = scan.next_page().await? {
+            if let Some(it) = page.entries.into_iter().find(|it| queue_keys::shows_queue(&it.key)) {
+                return Ok(it.key);
+            }
+        }
+        let flag = if self.current_map()?.has_rings() { " -k KEYSPACE" } else { "" };
+        let message = format!(
+            "keyspace {keyspace:?} has no queue {queue:?}: check the name, or run `coracle queue \
+             create {queue}{flag}` first"
+        );
+        Err(Fault::new(Reason::UnknownKeyspace, message))
     }
 
     /// Serves a wait that is authorized, locally or by forwarding.

@@ -303,7 +303,9 @@ impl Drill {
         self.report.notes.push(format!("ran: {line}"));
         let answer = if line.starts_with("coracle node gone") {
             format!(" --yes-i-mean {}", self.testbed.cluster.status(0).await?.cluster_id)
-        } else if line.starts_with("coracle rebalance apply") {
+        } else if line.starts_with("coracle rebalance apply")
+            || line.starts_with("coracle subscription seek")
+        {
             " --yes".to_owned()
         } else {
             String::new()

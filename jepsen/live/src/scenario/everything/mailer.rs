@@ -38,7 +38,7 @@ pub(super) async fn resume(testbed: &mut Testbed<Extras>) -> Result<(), String> 
     drop(first);
     leave(member).await?;
     // Further gaps could skip the next write.
-    testbed.operator.run("subscription seek mailer --now").await?;
+    testbed.operator.run("subscription seek mailer --now --yes").await?;
     delivers(testbed).await
 }
 
