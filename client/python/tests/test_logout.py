@@ -128,7 +128,11 @@ def test_a_logout_within_djangos_save_holds(
         session["user"] = user
         save()
         assert cache.SessionStore(session.session_key)["user"] == user
-    after_next_read(monkeypatch, session.delete)
+    # A save that first read the session would miss a logout right after that read.
+    after_next_read(monkeypatch, lambda: pytest.fail("the save has read"))
+    save()
+    monkeypatch.undo()
+    session.delete()
     with pytest.raises(base.UpdateError):
         save()
     assert sessions.get(session.cache_key) is None
