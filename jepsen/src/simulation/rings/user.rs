@@ -204,6 +204,8 @@ impl Users {
     ) -> Result<(), String> {
         let client = story.client(ring)?;
         eventually(&format!("{ring} can be subscribed to"), async || {
+            // A restore in place brings back neither the queue nor the subscription.
+            client.keyspace(ring.notes()).queue(NAME).create().await.map_err(text)?;
             let new = NewSubscription::new(ring.notes()).prefix(note(ring)).retries(no_retries());
             subscription(&client, ring).create(new).await.map_err(text)
         })

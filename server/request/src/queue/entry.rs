@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::queue::{WAIT_MAX, pushed_id};
-use coracle_proto::queue_keys;
+use coracle_proto::queue_keys::{self, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{META_SHARD, NodeId};
 use coracle_proto::v1;
@@ -56,13 +56,23 @@ impl Router {
         queue: &str,
         ctx: RequestContext,
     ) -> Result<Bytes, Fault> {
+        let created = QueueKey::Created.encode(queue);
+        let (keyspace, key) = (keyspace.to_owned(), created.clone());
+        let get = v1::GetRequest { keyspace: keyspace.clone(), key, ..Default::default() };
+        if let Answer::Get(v1::GetResponse { entry: Some(_), .. }) =
+            self.execute(Operation::Get(get), &ctx).await?
+        {
+            return Ok(created);
+        }
         let request = v1::ScanRequest {
-            keyspace: keyspace.to_owned(),
+            keyspace: keyspace.clone(),
             prefix: queue_keys::prefix(queue),
             keys_only: true,
             limit: 1,
             ..Default::default()
         };
+        // A node that has just started refuses the scans of clients, but serves pushes.
+        let ctx = RequestContext::internal(ctx.remaining());
         let mut scan = Scan::begin(self.clone(), request, ctx).await?;
         while let Some(page) = scan.next_page().await? {
             if let Some(it) = page.entries.into_iter().find(|it| queue_keys::shows_queue(&it.key)) {
