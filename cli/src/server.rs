@@ -2,8 +2,6 @@
 //! and handles signals and shutdown.
 
 use std::collections::BTreeSet;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use coracle_cli_commands::args::Server;
@@ -22,6 +20,7 @@ use crate::notify::Notifier;
 
 #[cfg(feature = "otlp")]
 mod otlp;
+mod privacy;
 mod seeds;
 
 /// Time after `node.stop_delay` for transferring leaderships and finishing in-flight requests,
@@ -145,19 +144,12 @@ fn export_spans(node: &RunningNode) -> watch::Sender<()> {
     exporter
 }
 
-/// Starts the node. If that creates the data directory, only its owner may enter it.
+/// Starts the node, with files that other users cannot read.
 async fn start(config: Config) -> Result<RunningNode, String> {
-    let data_dir = config.node.data_dir.clone();
-    let is_new = !data_dir.exists();
-    // The node creates the directory durably. A failed start may leave it behind too.
-    let node = coracle_server::run(config).await;
-    if is_new
-        && data_dir.exists()
-        && let Err(error) = std::fs::set_permissions(&data_dir, Permissions::from_mode(0o700))
-    {
-        tracing::warn!(%error, dir = %data_dir.display(), "cannot make the data directory private");
-    }
-    node.map_err(|error| error.to_string())
+    privacy::protect_new_files();
+    let node = coracle_server::run(config.clone()).await.map_err(|error| error.to_string())?;
+    privacy::protect_existing_files(&config);
+    Ok(node)
 }
 
 /// Tells the service manager when the node is ready, and then that it is alive. Never returns.

@@ -24,8 +24,8 @@ autoscaling:
   users:
     - system:serviceaccount:kube-system:horizontal-pod-autoscaler
     - system:kube-controller-manager
-# Lets empty pods form a new cluster. Set it for the first install only: otherwise an empty cluster
-# would start serving after the loss of the first three volumes. Changing it restarts no pod.
+# Lets empty pods form a new cluster within an hour of the install. For `helm template` and Argo CD,
+# every rendering is an install, so turn it off there afterwards. Changing it restarts no pod.
 bootstrap: false
 
 # For one cluster in several regions, with a release in each: see docs/regions.md.

@@ -184,6 +184,17 @@ fn seeds_follow_the_replicas_and_restart_no_pod() {
 }
 
 #[test]
+fn bootstrap_ends_an_hour_after_the_install() {
+    const UNTIL: &str = "CORACLE__CLUSTER__BOOTSTRAP_UNTIL";
+    let until: u64 = Rendered::new("trial", "").env()[UNTIL].parse().unwrap();
+    let left = until - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    assert!((3_000..=3_600).contains(&left), "{left}");
+    let args = ["template", "--is-upgrade", &values("trial"), "coracle"];
+    let upgraded = stdout(&helm(&args, &checkout("deploy/chart")));
+    assert!(upgraded.contains("BOOTSTRAP_EXPECT: \"0\"") && !upgraded.contains(UNTIL));
+}
+
+#[test]
 fn a_release_in_one_region_finds_the_others() {
     let set = "bootstrap=false,region=fra,roundTrip=250ms,voterRoundTrip=20ms,\
          seeds={ams.example:7500,lon.example:7500}";

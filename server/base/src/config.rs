@@ -144,6 +144,8 @@ pub struct Cluster {
     pub join: Vec<Address>,
     /// Number of nodes without data with which the first seed runs init by itself; 0 for never.
     pub bootstrap_expect: u32,
+    /// Time after which it does not, in milliseconds since 1970.
+    pub bootstrap_until_ms: Option<u64>,
 }
 
 /// Raft timing. The timeouts are the settings plus their allowance for `voter_round_trip`.
@@ -455,6 +457,8 @@ impl TypedValues<'_> {
         Cluster {
             join: self.addresses("cluster.join"),
             bootstrap_expect: self.number("cluster.bootstrap_expect") as u32,
+            bootstrap_until_ms: Some(self.number("cluster.bootstrap_until") * 1_000)
+                .filter(|ms| *ms > 0),
         }
     }
 

@@ -7,7 +7,7 @@
 //! | `PEERS` | per node: `peer = NODE start_count=N peer=ADDR client=ADDR http=ADDR zone=ZONE` |
 //! | `VERSION` | `version` of the release that ran last, and its `start_count` |
 //! | `LOCK` | id of the process that holds the OS lock on it |
-//! | `TRUST` | nothing; see [`TRUST`] |
+//! | `TRUST` | see [`TRUST`] |
 //!
 //! The first three are checksummed text (see `file`) and are replaced atomically. A start raises and
 //! syncs the start count before anything else. Peers remember it, so a copied or rolled-back
@@ -22,6 +22,7 @@ mod file;
 mod last_release;
 mod peers;
 mod start_history;
+mod trust;
 
 use std::fmt;
 use std::io;
@@ -43,11 +44,12 @@ pub use cluster_id::ClusterId;
 pub use error::{Error, FORMAT};
 pub use peers::{Peer, Peers};
 pub use start_history::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
+pub use trust::trust;
 
 /// The file that a directory has once its node belongs to a cluster.
 pub const IDENTITY: &str = "IDENTITY";
-/// The file that `coracle node trust` leaves. The next start removes it and the start history, and
-/// so accepts the data on disk.
+/// The file that [`trust()`] leaves. The next start removes it. If it applies, that start also removes
+/// the start history, and so accepts the data on disk.
 pub const TRUST: &str = "TRUST";
 const LOCK: &str = "LOCK";
 /// Marker file that blocks startup and contains the reason.
@@ -210,7 +212,7 @@ impl Identity {
         }
         check_release(&*locked.fs, dir, release)?;
         locked.check_refused()?;
-        StartHistory::forget_if_trusted(&*locked.fs, dir, TRUST)?;
+        trust::consume(&*locked.fs, dir)?;
         let mut identity = Identity::read(locked)?;
         if identity.starts.is_copy(identity.start_count, identity.locked.fingerprint()) {
             identity.starts.is_unverified = true;
@@ -447,18 +449,9 @@ impl LockedDir {
     }
 
     /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
-    #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
     fn fingerprint(&self) -> Option<Fingerprint> {
         self.lock.as_ref()?;
-        let file = std::fs::metadata(self.dir.join(IDENTITY)).ok()?;
-        let created =
-            file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-        let changed_ns = file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec());
-        Some(Fingerprint {
-            created_ns: created.map_or(0, |created| created.as_nanos() as u64),
-            inode: file.ino(),
-            changed_ns: changed_ns as u64,
-        })
+        fingerprint(&self.dir).ok()
     }
 
     /// Checks that the directory is writable before the node requests an identity.
@@ -489,6 +482,19 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         fs.sync_dir(parent.unwrap_or(Path::new(".")))?;
     }
     Ok(())
+}
+
+/// Returns the fingerprint of a real directory's IDENTITY.
+#[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
+fn fingerprint(dir: &Path) -> io::Result<Fingerprint> {
+    let file = std::fs::metadata(dir.join(IDENTITY))?;
+    let created = file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    let changed_ns = file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec());
+    Ok(Fingerprint {
+        created_ns: created.map_or(0, |created| created.as_nanos() as u64),
+        inode: file.ino(),
+        changed_ns: changed_ns as u64,
+    })
 }
 
 /// Returns the release that last used a directory with an identity.

@@ -76,6 +76,7 @@ impl NodeContext {
     /// Surveys the nodes until a plan is stored or a cluster exists.
     async fn plan_when_safe(&self) {
         let (mut safe_since, mut logged) = (None, String::new());
+        let until_ms = self.parts.config.cluster.bootstrap_until_ms;
         while self.data_dir.node_identity().is_none() && self.data_dir.plan().is_none() {
             let outcome = match self.survey().await.verdict() {
                 Verdict::ClusterExists(address) => {
@@ -83,6 +84,12 @@ impl NodeContext {
                     return;
                 }
                 Verdict::Wait(why) => Err(why),
+                Verdict::Init(_) if until_ms.is_some_and(|end| self.parts.clock.now_ms() > end) => {
+                    let why = "cluster.bootstrap_until has passed, so the data may have been lost: \
+                               bring the disks back, restore a backup, or run coracle init for an \
+                               empty cluster";
+                    Err(why.to_owned())
+                }
                 Verdict::Init(nodes) => {
                     let since = *safe_since.get_or_insert_with(Instant::now);
                     match since.elapsed() >= SETTLE_TIME {

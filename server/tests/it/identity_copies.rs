@@ -8,7 +8,8 @@ use std::sync::Arc;
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
-use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir, TRUST};
+use coracle_server_base::clock::{Clock, RealClock};
+use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir, TRUST, trust};
 use coracle_server_control::IdentityStore;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::RealFs;
@@ -44,13 +45,19 @@ fn is_suspect(dir: &Path) -> bool {
 }
 
 #[test]
-fn trust_covers_only_the_next_start() {
+fn trust_covers_only_the_next_start_of_that_directory() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
     let _original = start(&dir("n3"));
     copy(&dir("n3"), &dir("copy"));
     assert!(is_suspect(&dir("copy")));
+    trust(&dir("copy"), RealClock.now_ms() - 3_601_000).expect("written");
+    assert!(is_suspect(&dir("copy")), "after an hour");
     fs::write(dir("copy").join(TRUST), "").expect("written");
+    assert!(is_suspect(&dir("copy")), "the file of 0.6.0 names no directory");
+    trust(&dir("copy"), RealClock.now_ms()).expect("written");
+    copy(&dir("copy"), &dir("other"));
+    assert!(is_suspect(&dir("other")), "in a copy of the trusted directory");
     let trusted = start(&dir("copy"));
     assert!(!trusted.starts().is_unverified);
     copy(&dir("copy"), &dir("later"));

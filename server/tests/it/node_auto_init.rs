@@ -113,3 +113,15 @@ async fn manual_init_that_is_waiting_keeps_its_options() {
     pods.stop(0, &first).await;
     pods.stop(1, &second).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_node_forms_a_cluster_only_until_the_given_time() {
+    let (late, early) = (Pods::new(1), Pods::new(1));
+    let waiting = late.start_with(0, &[ONE, ("cluster.bootstrap_until", "1")]).await.unwrap();
+    let forming =
+        early.start_with(0, &[ONE, ("cluster.bootstrap_until", "4000000000")]).await.unwrap();
+    formed(&forming).await;
+    assert!(!late.volumes[0].exists(Path::new("/data/INIT")) && waiting.map().is_none());
+    late.stop(0, &waiting).await;
+    early.stop(0, &forming).await;
+}

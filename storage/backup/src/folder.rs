@@ -319,10 +319,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_group_gets_the_permissions_of_the_root_and_others_get_none() {
-        for (root, directory, file) in
-            [(0o755, 0o750, 0o640), (0o777, 0o770, 0o640), (0o700, 0o700, 0o600)]
-        {
+    async fn only_a_group_that_the_root_is_set_up_for_gets_its_permissions() {
+        for (root, directory, file) in [
+            (0o755, 0o700, 0o600),
+            (0o750, 0o750, 0o640),
+            (0o777, 0o770, 0o640),
+            (0o700, 0o700, 0o600),
+        ] {
             let scratch = tempfile::tempdir().unwrap();
             fs::set_permissions(scratch.path(), fs::Permissions::from_mode(root)).unwrap();
             open(&scratch.path().join("main")).put("a/b", Bytes::new()).await.unwrap();

@@ -2,13 +2,15 @@
 //!
 //! A running node rewrites its start history, so the command only leaves a file for that start.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use coracle_server_base::identity::{IDENTITY, TRUST};
+use coracle_server_base::identity::{IDENTITY, TRUST, trust};
 use serde::Serialize;
 
+use super::progress::now_ms;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -26,7 +28,10 @@ pub(super) fn run(dir: &Path, cancel: bool, output: &Output) -> Result<(), Failu
             .next("run this on the node's machine, with its --data-dir")
     })?;
     let path = dir.join(TRUST);
-    let changed = if cancel { fs::remove_file(&path) } else { fs::write(&path, "") };
+    // The node may run as another user than this command.
+    let share = |()| fs::set_permissions(&path, Permissions::from_mode(0o644));
+    let changed =
+        if cancel { fs::remove_file(&path) } else { trust(dir, now_ms()).and_then(share) };
     match changed.and_then(|()| File::open(dir)?.sync_all()) {
         Err(error) if cancel && error.kind() == ErrorKind::NotFound => {}
         other => other.map_err(|error| Failure::io("change", &path, &error))?,
@@ -35,8 +40,8 @@ pub(super) fn run(dir: &Path, cancel: bool, output: &Output) -> Result<(), Failu
     output.item("NodeTrust", &view, || match cancel {
         true => format!("the next start checks {} as usual", view.data_dir),
         false => format!(
-            "the next start serves what {} holds, even if it lacks acknowledged writes. Next: do \
-             the same on every node, then restart them all at once; --cancel takes it back",
+            "a start within an hour serves what {} holds, even if it lacks acknowledged writes. \
+             Next: do the same on every node, then restart them all at once; --cancel takes it back",
             view.data_dir
         ),
     })

@@ -107,7 +107,8 @@ pub enum Node {
     /// Make a node on this machine accept its data directory unchecked at its next start
     #[command(after_help = "Example:\n  \
          coracle node trust /var/lib/coracle\n\nA last resort if copied or rolled-back \
-         directories leave no quorum. Acknowledged writes may be\nlost: see docs/operating.md.")]
+         directories leave no quorum. Acknowledged writes may be\nlost: see docs/operating.md. \
+         It holds for an hour, and not for a copy of the directory.")]
     Trust {
         /// The node's data directory
         dir: PathBuf,

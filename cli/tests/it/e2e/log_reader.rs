@@ -2,7 +2,7 @@
 //! log rotation.
 
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -22,9 +22,16 @@ async fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     let mut filler = log.try_clone().unwrap();
     // The write fills the pipe, and fails when the test drops the other end.
     std::thread::spawn(move || filler.write_all(&vec![b'\n'; 4 << 20]));
+    let (data, audit) = (home.path().join("data"), home.path().join("audit"));
+    std::fs::create_dir(&data).unwrap();
+    std::fs::write(&audit, "").unwrap();
+    for (path, mode) in [(&data, 0o755), (&audit, 0o644)] {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+    }
     let mut server = coracle(home.path(), &["server", "--log-format=text"]);
     server.stdout(Stdio::null()).stderr(log).args([
-        format!("--data-dir={}", home.path().join("data").display()),
+        format!("--data-dir={}", data.display()),
+        format!("--set=observability.audit={}", audit.display()),
         format!("--listen={}", ports.client),
         format!("--peer-listen={}", ports.peer),
         format!("--http-listen={}", ports.http),
@@ -42,8 +49,9 @@ async fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     };
     succeeds("init --nodes 1 --shards 2").await;
     succeeds("put a 1").await;
-    let mode = home.path().join("data").metadata().unwrap().mode();
-    assert_eq!(mode & 0o077, 0, "a new data directory is private");
+    let modes =
+        [data.join("IDENTITY"), data, audit].map(|it| it.metadata().unwrap().mode() & 0o777);
+    assert_eq!(modes, [0o600, 0o700, 0o640], "other users can read nothing");
     kill_process(pid, Signal::HUP).unwrap();
     succeeds("get a").await;
     kill_process(pid, Signal::TERM).unwrap();

@@ -266,8 +266,15 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("0"),
         doc: "The first seed in cluster.join runs init by itself once this many empty nodes \
              are reachable, and every seed answers that it has none. 0 disables this. Set it back \
-             to 0 afterwards: if all seeds lose their disks, they would form a new, empty \
-             cluster.",
+             to 0 afterwards, or set cluster.bootstrap_until: if all seeds lose their disks, they \
+             would form a new, empty cluster.",
+    },
+    Key {
+        name: "cluster.bootstrap_until",
+        kind: Kind::Count(0, u32::MAX as u64),
+        default_value: DefaultValue::Fixed("0"),
+        doc: "Time after which cluster.bootstrap_expect forms no cluster, in seconds since 1970. 0 \
+             sets no end.",
     },
     Key {
         name: "raft.heartbeat_interval",

@@ -25,7 +25,7 @@ use coracle_storage_env::{Fs, Mutant};
 use super::error::Error;
 use super::file::{FieldReader, FieldWriter, exists};
 
-const STARTS: &str = "STARTS";
+pub(super) const STARTS: &str = "STARTS";
 /// Maximum number of earlier starts kept. Peers keep fewer; an older start is checked against the
 /// next one kept here.
 const STARTS_MAX: usize = 64;
@@ -55,7 +55,7 @@ pub struct Fingerprint {
 impl Fingerprint {
     /// Returns whether `other` is a different file. Without creation times, both inode and `ctime`
     /// must differ: some file systems renumber inodes on mount, and `chown` changes `ctime`.
-    fn differs_from(self, other: Fingerprint) -> bool {
+    pub(super) fn differs_from(self, other: Fingerprint) -> bool {
         match (self.created_ns, other.created_ns) {
             (0, _) | (_, 0) => self.inode != other.inode && self.changed_ns != other.changed_ns,
             (one, other) => one != other,
@@ -125,21 +125,6 @@ impl StartHistory {
         starts.lost_epoch = reader.take_number("lost_epoch")?;
         reader.end()?;
         Ok(starts)
-    }
-
-    /// Removes `STARTS` and then the file `marker`, if that exists. Durable when it returns.
-    pub(super) fn forget_if_trusted(fs: &dyn Fs, dir: &Path, marker: &str) -> Result<(), Error> {
-        if !exists(fs, &dir.join(marker))? {
-            return Ok(());
-        }
-        tracing::warn!("accepting the data directory unchecked, as coracle node trust has asked");
-        for path in [dir.join(STARTS), dir.join(marker)] {
-            if exists(fs, &path)? {
-                let removed = fs.remove_file(&path).and_then(|()| fs.sync_dir(dir));
-                removed.map_err(|error| Error::io(&path, error))?;
-            }
-        }
-        Ok(())
     }
 
     /// Creates the history of a directory that has none after start `start_count`: it comes from

@@ -1,7 +1,8 @@
 //! Creates files and directories with the owner, group and group permissions of a bucket's root.
 //!
 //! Neither the writer's user nor its umask then decides who can use them. Users outside the group
-//! get no permission, because backups hold all data.
+//! get no permission, because backups hold all data. Nor does the group of a root that a plain `mkdir`
+//! has made.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
@@ -11,6 +12,12 @@ use std::path::Path;
 /// Modes at creation, less the umask. They stay if the writer cannot set the root's group.
 const FILE_MODE: u32 = 0o640;
 const DIRECTORY_MODE: u32 = 0o750;
+
+/// The bits that show whether a directory was set up for its group: setgid, the group's right to
+/// write, and the right of others to read.
+const SHARING_BITS: u32 = 0o2024;
+/// Those bits after a plain `mkdir`, whose group may be that of all users.
+const READ_BY_ALL: u32 = 0o004;
 
 /// What new files and directories take from a bucket's root.
 pub(super) struct Ownership {
@@ -27,7 +34,9 @@ impl Ownership {
             match fs::metadata(directory) {
                 Ok(found) => {
                     let user = (directory == root).then(|| found.uid());
-                    return Ok(Ownership { user, group: found.gid(), mode: found.mode() });
+                    let is_shared = found.mode() & SHARING_BITS != READ_BY_ALL;
+                    let mode = if is_shared { found.mode() } else { 0o700 };
+                    return Ok(Ownership { user, group: found.gid(), mode });
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
