@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
-use super::wait::{WaitMessages, WaitState, until};
+use super::wait::{WaitMessages, WaitState, until, until_heard};
 use crate::args::{Global, Ring};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, count_of};
@@ -148,7 +148,7 @@ pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), 
             create(&client, &name, shape, (dry_run, yes), global, output).await
         }
         Ring::Set { ring, layout, dry_run, yes } => {
-            set(&client, ring.as_deref(), &layout.to_layout(), (dry_run, yes), output).await
+            set(&client, ring.as_deref(), &layout.to_layout(), (dry_run, yes), global, output).await
         }
         Ring::Rm { name, dry_run } => remove(&client, &name, dry_run, output).await,
     }
@@ -173,8 +173,11 @@ async fn create(
     output: &Output,
 ) -> Result<(), Failure> {
     let (admin, what) = (client.admin(), format!("create ring {name:?}"));
-    let planned = admin.create_ring(name, layout, shards, true).await;
-    let mut plan = planned.map_err(|error| Failure::call(&what, &error))?;
+    let check = || async {
+        let planned = admin.create_ring(name, layout, shards, true).await;
+        planned.map_err(|error| Failure::call(&what, &error))
+    };
+    let mut plan = until_heard(global, output, check).await?;
     let (broken, distant) = link_warnings(&ClusterState::fetch(client).await?, &plan);
     plan.warnings.extend(broken.into_iter().chain(distant));
     warn(&plan, output);
@@ -225,12 +228,16 @@ async fn set(
     name: Option<&str>,
     layout: &Layout,
     (dry_run, yes): (bool, bool),
+    global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let (admin, all) = (client.admin(), crate::rings::list(client).await?);
     let ring = crate::rings::choose(&all, name, "its name to coracle ring set")?;
-    let planned = admin.set_ring(&ring.name, layout, true).await;
-    let mut plan = planned.map_err(|error| Failure::call("set the layout", &error))?;
+    let check = || async {
+        let planned = admin.set_ring(&ring.name, layout, true).await;
+        planned.map_err(|error| Failure::call("set the layout", &error))
+    };
+    let mut plan = until_heard(global, output, check).await?;
     let cluster = ClusterState::fetch(client).await?;
     let (broken, distant) = link_warnings(&cluster, &plan);
     let health = Health::of_ring(&cluster.snapshot, ring.id);

@@ -11,6 +11,7 @@ use crate::prompt;
 use crate::quote::printable;
 
 use super::client;
+use super::wait::until_heard;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -38,7 +39,17 @@ const COLUMNS: &[Column<NodeUpgrade>] = &[
 pub async fn run(command: args::Upgrade, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let admin = client.admin();
-    let upgrade = admin.upgrade().await.map_err(|error| {
+    match command {
+        args::Upgrade::Status => {
+            let view = view(read(&admin).await?);
+            output.item("Upgrade", &view, || status_text(&view, !global.no_headers))
+        }
+        args::Upgrade::Finalize { yes } => finalize(&admin, yes, global, output).await,
+    }
+}
+
+async fn read(admin: &Admin) -> Result<Upgrade, Failure> {
+    admin.upgrade().await.map_err(|error| {
         let failure = Failure::call("read the state of the upgrade", &error);
         match error.reason() {
             Some("UNSUPPORTED") => {
@@ -46,39 +57,49 @@ pub async fn run(command: args::Upgrade, global: &Global, output: &Output) -> Re
             }
             _ => failure,
         }
-    })?;
-    match command {
-        args::Upgrade::Status => {
-            let view = view(upgrade);
-            output.item("Upgrade", &view, || status_text(&view, !global.no_headers))
-        }
-        args::Upgrade::Finalize { yes } => finalize(&admin, &upgrade, yes, output).await,
+    })
+}
+
+fn check_ready(upgrade: &Upgrade) -> Result<(), Failure> {
+    let obstacles: Vec<&str> =
+        upgrade.nodes.iter().filter_map(|it| it.obstacle.as_deref()).collect();
+    if obstacles.is_empty() {
+        return Ok(());
     }
+    let what = printable(&format!("cannot finalize yet: {}", obstacles.join("; ")));
+    Err(Failure::new(Exit::Precondition, what).next("coracle upgrade status"))
 }
 
 async fn finalize(
     admin: &Admin,
-    upgrade: &Upgrade,
     yes: bool,
+    global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
+    let check = || async {
+        let upgrade = read(admin).await?;
+        if upgrade.nodes.iter().any(|node| node.newest_version.is_none()) {
+            check_ready(&upgrade)?;
+        }
+        Ok(upgrade)
+    };
+    let upgrade = until_heard(global, output, check).await?;
+    check_ready(&upgrade)?;
     let (before, version) = (upgrade.active_version, upgrade.newest_version);
-    let obstacles: Vec<&str> =
-        upgrade.nodes.iter().filter_map(|it| it.obstacle.as_deref()).collect();
-    if !obstacles.is_empty() {
-        let what = printable(&format!("cannot finalize yet: {}", obstacles.join("; ")));
-        return Err(Failure::new(Exit::Precondition, what).next("coracle upgrade status"));
-    }
     if !yes && version > before {
         let what = format!("this activates version {version}, and older releases cannot come back");
         prompt::confirm_word("finalize", &what, output).await?;
     }
-    let active_version = admin.finalize_upgrade(version).await.map_err(|error| {
-        match Failure::change("finalize the upgrade", &error) {
-            failure if failure.exit == Exit::Unknown => failure.next("rerun the command"),
-            failure => failure,
-        }
-    })?;
+    // The controller may hear a node later than the node that has answered.
+    let activate = || async {
+        admin.finalize_upgrade(version).await.map_err(|error| {
+            match Failure::change("finalize the upgrade", &error) {
+                failure if failure.exit == Exit::Unknown => failure.next("rerun the command"),
+                failure => failure,
+            }
+        })
+    };
+    let active_version = until_heard(global, output, activate).await?;
     let view = FinalizedView { active_version, changed: active_version > before };
     output.item("FinalizedUpgrade", &view, || match view.changed {
         true => format!("upgrade finalized: version {active_version} is active"),

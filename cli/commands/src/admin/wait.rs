@@ -19,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// one would keep the user waiting after recovery.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
+/// Time for which a command waits for nodes that have just started, unless `--timeout` sets another.
+const HEARING_TIME: Duration = Duration::from_secs(15);
+
 /// The result of one poll.
 pub(super) enum WaitState<T> {
     /// Finished, with the awaited value.
@@ -97,6 +100,29 @@ pub(super) async fn until<T>(
             () = tokio::time::sleep(pause) => {}
             _ = &mut interrupt => return Err(detached(messages)),
         }
+    }
+}
+
+/// Repeats a check that the cluster's state refuses, because the controller may not have heard a node
+/// that has just started. Returns the last refusal if it lasts.
+pub(super) async fn until_heard<T, F: Future<Output = Result<T, Failure>>>(
+    global: &Global,
+    output: &Output,
+    mut check: impl FnMut() -> F,
+) -> Result<T, Failure> {
+    let deadline = tokio::time::Instant::now() + global.timeout.unwrap_or(HEARING_TIME);
+    let mut progress = output.progress();
+    loop {
+        match check().await {
+            Err(failure)
+                if failure.exit == Exit::Precondition && tokio::time::Instant::now() < deadline =>
+            {
+                progress
+                    .update(|| format!("waiting for nodes that are starting: {}", failure.what));
+            }
+            result => return result,
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -189,6 +215,21 @@ mod tests {
         let timed_out = until(&messages(), &global, &output, poll).await.unwrap_err();
         assert_eq!(timed_out.exit, Exit::Unhealthy);
         assert!(timed_out.what.contains("half") && timed_out.next.unwrap().contains("come back"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_is_repeated_until_new_nodes_are_heard() {
+        let (global, output) = global(&[]);
+        for (exit, refusals, passes) in [
+            (Exit::Precondition, 9, true),
+            (Exit::Precondition, 99, false),
+            (Exit::Usage, 1, false),
+        ] {
+            let mut left = 0..refusals;
+            let check =
+                || std::future::ready(left.next().map_or(Ok(()), |_| Err(Failure::new(exit, ""))));
+            assert_eq!(until_heard(&global, &output, check).await.is_ok(), passes, "{refusals}");
+        }
     }
 
     #[tokio::test]

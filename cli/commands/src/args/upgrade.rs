@@ -15,8 +15,8 @@ pub enum Upgrade {
     /// Activate the new release's formats; older releases cannot come back
     #[command(after_help = "Examples:\n  \
         coracle upgrade finalize\n  \
-        coracle upgrade finalize --yes       for scripts\n\nExits with code 8 while a node is \
-        silent or runs an older release. If it is interrupted, run\nit again.")]
+        coracle upgrade finalize --yes       for scripts\n\nExits with code 8 if a node runs an \
+        older release, or stays silent for 15 s (see --timeout).\nIf it is interrupted, run it again.")]
     Finalize {
         /// Do not ask for confirmation
         #[arg(long)]

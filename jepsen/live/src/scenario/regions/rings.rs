@@ -94,13 +94,13 @@ async fn add_ring(
     for at in testbed.nodes_of(EUROPE) {
         testbed.restart(at).await?;
     }
-    repeat(&operator, "upgrade finalize --yes").await?;
-    repeat(&operator, &format!("ring set --regions {EUROPE} --survive zone --yes")).await?;
+    operator.run("upgrade finalize --yes").await?;
+    operator.run(&format!("ring set --regions {EUROPE} --survive zone --yes")).await?;
     for at in testbed.nodes_of(AMERICA) {
         testbed.cluster.restart(at)?;
     }
     use_old_clients(testbed, old, "before").await?;
-    repeat(&operator, &format!("ring create us --regions {AMERICA} --shards 2 --yes")).await?;
+    operator.run(&format!("ring create us --regions {AMERICA} --shards 2 --yes")).await?;
     for ((region, keyspace), name) in SIDES.into_iter().zip(["default", "us"]) {
         operator.run(&format!("keyspace create {keyspace} --ring {name}")).await?;
         let bucket = operator.file(region).display().to_string();
@@ -111,7 +111,7 @@ async fn add_ring(
     use_old_clients(testbed, old, "after").await
 }
 
-/// Repeats a command that is refused until the controller has heard of the last start.
+/// Repeats a command that is refused until new nodes have met.
 async fn repeat(operator: &Operator, command: &str) -> Result<(), String> {
     until(&format!("`{command}` succeeds"), TIMEOUT, async || operator.run(command).await).await
 }

@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::extras::{Links, REGIONS, TIMEOUT, region_flags, start_nodes};
+use super::extras::{Links, REGIONS, region_flags, start_nodes};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
+use crate::testbed::Testbed;
 use crate::testbed::checked_load::CheckedLoad;
-use crate::testbed::{Testbed, until};
 
 /// Runs the scenario, and returns whether it passed.
 pub(super) async fn run(
@@ -50,12 +50,12 @@ async fn run_phases(testbed: &mut Testbed<Links>, load: &CheckedLoad) -> Result<
     let round_trip = testbed.extras.round_trip;
     let upgrade = restart_all(testbed, |_| manual_timeouts(round_trip));
     load.run_phase("rolling upgrade", upgrade).await?;
-    load.run_phase("finalize", repeat(testbed, "upgrade finalize --yes")).await?;
+    load.run_phase("finalize", testbed.operator.run("upgrade finalize --yes")).await?;
     let spread = restart_all(testbed, |at| region_flags(at, round_trip));
     load.run_phase("name the regions", spread).await?;
     let set = format!("ring set default --regions {} --voters 3 --yes", REGIONS.join(","));
     load.run_phase("set a layout", async {
-        repeat(testbed, &set).await?;
+        testbed.operator.run(&set).await?;
         testbed.wait_for_leaders_in(REGIONS[0]).await
     })
     .await
@@ -73,10 +73,4 @@ async fn restart_all(
         testbed.restart_as(at, &program, flags).await?;
     }
     Ok(())
-}
-
-/// Repeats a command that is refused until the controller has heard of the last restart.
-async fn repeat(testbed: &Testbed<Links>, command: &str) -> Result<(), String> {
-    until(&format!("`{command}` succeeds"), TIMEOUT, async || testbed.operator.run(command).await)
-        .await
 }

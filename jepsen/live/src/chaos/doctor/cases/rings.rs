@@ -58,8 +58,7 @@ async fn add_ring(drill: &mut Drill) -> Result<(), String> {
     }
     drill.last_ring = "us";
     let line = "coracle ring create us --regions iad --shards 3 --yes";
-    let create = async || testbed.operator.run_line(line).await;
-    until("the controller hears the new nodes", CONTROLLER_TIMEOUT, create).await?;
+    testbed.operator.run_line(line).await?;
     testbed.operator.run_line("coracle keyspace create users-us --ring us").await.map(drop)
 }
 
