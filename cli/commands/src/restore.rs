@@ -10,7 +10,7 @@
 //!   written once. This serves restores in place, dry runs, and clusters that have no loads yet.
 //!
 //! For `--exact` and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry
-//! over what refers to keyspaces by their ids.
+//! over what refers to keyspaces by their ids, and `predecessor` retires the cluster that is replaced.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
 //! - A restore ends on the way on which it began.
@@ -32,6 +32,7 @@ mod fill;
 mod sweep;
 mod control;
 mod policy;
+mod predecessor;
 mod prepare;
 mod summary;
 mod run;
@@ -110,6 +111,8 @@ fn options(args: &RestoreArgs, global: &Global) -> Result<Options, Failure> {
         renew_ttl: args.renew_ttl,
         lower_versions: args.lower_versions,
         with_grants: args.with_grants,
+        accept_alive: args.accept_alive,
+        without_marker: args.without_marker,
         dry_run: args.dry_run,
     })
 }

@@ -4,8 +4,8 @@
 //! A `follower` imports the `base`s and `deltas` of its `origin`, as far as the `markers` allow,
 //! and holds one `checked_delta` at a time. `sweep` deletes what a base's `windows` lack, and
 //! `stored` keeps in the standby what a promotion needs without the bucket. `follow` runs a
-//! follower as a service. `promote` runs its `checks`, the last follower, and its `own_backup`.
-//! `decide` has their decisions.
+//! follower as a service. `promote` runs its `checks`, also of `subscriptions`, the last follower,
+//! and its `own_backup`. `decide` has their decisions.
 //!
 //! - An import reads nothing, so repeating it is harmless.
 //! - The position names a delta or base before its first write, so a torn state never opens.
@@ -26,6 +26,7 @@ mod deltas;
 mod status;
 mod follow;
 mod plan;
+mod subscriptions;
 mod own_backup;
 mod checks;
 mod promote;

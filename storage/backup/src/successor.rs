@@ -1,5 +1,5 @@
 //! Writes and reads the marker that says who has taken over from the writer of a series: a standby,
-//! or the same cluster after a recovery.
+//! a restored cluster, or the same cluster after a recovery.
 //!
 //! It is the only way to reach nodes that are taken for lost: a primary that finds the marker in
 //! its series retires.
@@ -22,9 +22,9 @@ const BYTES_MAX: u64 = 64 << 10;
 /// The cluster that takes over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Successor {
-    /// The standby's cluster, or after a recovery the series' own.
+    /// The standby or the restored cluster, or after a recovery the series' own.
     pub cluster_id: String,
-    /// The recovery that ended the series; `None` if a standby took over.
+    /// The recovery that ended the series; `None` if another cluster took over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
 }
@@ -48,7 +48,7 @@ pub struct Recovery {
 }
 
 impl Successor {
-    /// Creates the marker of a standby that takes over.
+    /// Creates the marker of a standby or a restored cluster that takes over.
     pub fn standby(cluster_id: &str) -> Successor {
         Successor { cluster_id: cluster_id.to_owned(), recovery: None }
     }

@@ -51,7 +51,7 @@ pub struct RestoreArgs {
     /// Restore although the cluster's clock is behind the backup, so that versions go down
     #[arg(long)]
     pub lower_versions: bool,
-    /// Also add the backup's access policy for these keyspaces; with --all, the whole of it
+    /// Also add the backup's grants and limits for these keyspaces; with --all, its whole policy
     #[arg(long)]
     pub with_grants: bool,
     /// Accept keyspaces that hold keys: close them, and make them equal to the backup
@@ -70,6 +70,12 @@ pub struct RestoreArgs {
     /// Restore a ring although this machine, or the ring here, is outside its regions
     #[arg(long)]
     pub accept_abroad: bool,
+    /// Restore although the cluster that this one continues still writes to the backup, and retire it
+    #[arg(long)]
+    pub accept_alive: bool,
+    /// Do not retire the cluster that this one continues. If it runs, both accept writes
+    #[arg(long, conflicts_with = "accept_alive")]
+    pub without_marker: bool,
     /// Count what would change and show a few keys, without changing anything
     #[arg(long)]
     pub dry_run: bool,

@@ -75,6 +75,9 @@ pub struct PromoteArgs {
     /// Accept that this keyspace loses its keys; can be repeated
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub without: Vec<String>,
+    /// Accept that this subscription loses its waiting changes in a switchover; can be repeated
+    #[arg(long, value_name = "SUBSCRIPTION", value_delimiter = ',', conflicts_with = "lost")]
+    pub accept_gap: Vec<String>,
     /// Run the checks and show the plan, without changing anything
     #[arg(long)]
     pub dry_run: bool,

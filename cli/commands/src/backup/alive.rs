@@ -1,5 +1,5 @@
 //! Asks whether a cluster writes to a backup now. Every command that would take a cluster's place
-//! asks this first: `recover`, `standby promote --lost` and `backup create`.
+//! asks this first: `recover`, `standby promote --lost`, `restore` and `backup create`.
 //!
 //! Only a delta that arrives during the look counts, so a cluster that is really lost is never
 //! taken for alive, however recently it wrote. One without deltas shows no sign of life.
@@ -20,7 +20,7 @@ use crate::output::Output;
 use crate::quote::printable;
 use crate::world::now_ms;
 
-/// Time for the bucket's answers. Beyond it, the command goes on without knowing.
+/// Time for the bucket's answers. Beyond it, the bucket does not tell.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two listings.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -45,37 +45,86 @@ struct Watched {
     wait: Duration,
 }
 
-/// Refuses a backup to which a cluster adds a delta now, with the advice `next`. With `only`, other
-/// clusters do not count. The outer error says why the bucket does not tell.
+/// A look at a backup, in which any delta since its beginning is a sign of life.
+pub(crate) struct Watch {
+    url: String,
+    watched: Vec<Watched>,
+    began: Instant,
+}
+
+impl Watch {
+    /// Notes the newest deltas. With `only`, other clusters do not count. The error says why the
+    /// bucket does not tell.
+    pub(crate) async fn begin(
+        (bucket, keys): (&Arc<dyn Bucket>, &Keys),
+        only: Option<&str>,
+    ) -> Result<Watch, String> {
+        let watched = answer(last_series(bucket, keys, only)).await?;
+        Ok(Watch { url: bucket.url().to_string(), watched, began: Instant::now() })
+    }
+
+    /// Returns the folder of the first series that it watches, if there is one.
+    pub(crate) fn series(&self) -> Option<&str> {
+        self.watched.first().map(|it| it.series.folder())
+    }
+
+    /// Lengthens the look so that it relies on no clock, and sees a cluster with a backlog too.
+    pub(crate) fn in_full(mut self) -> Watch {
+        self.watched.iter_mut().for_each(|it| it.wait = IDLE_SILENCE);
+        self
+    }
+
+    /// Waits for the rest of the look, and refuses a living cluster with the advice `next`. The
+    /// outer error says why the bucket does not tell.
+    pub(crate) async fn check(
+        &self,
+        next: &str,
+        output: &Output,
+    ) -> Result<Result<(), Failure>, String> {
+        let (url, mut watched) = (&self.url, Vec::from_iter(&self.watched));
+        let left = watched.iter().map(|it| it.wait.saturating_sub(self.began.elapsed())).max();
+        if let Some(left) = left.filter(|it| *it > LOOK_MIN) {
+            let seconds = left.as_secs() + 1;
+            let note = format!("waiting up to {seconds} s to see whether {url} still gets deltas");
+            output.note(&printable(&note));
+        }
+        let mut unknown = None;
+        while !watched.is_empty() {
+            sleep(PAUSE).await;
+            let waited = self.began.elapsed();
+            for Watched { cluster_id, series, newest, wait } in &watched {
+                match answer(series.newest()).await {
+                    Ok(Some(found)) if found > *newest => {
+                        let what =
+                            format!("cluster {cluster_id} is alive: it still writes to {url}");
+                        let failure = Failure::new(Exit::Precondition, printable(&what));
+                        return Ok(Err(failure.next(next)));
+                    }
+                    // Only the last listing covers the whole look.
+                    Err(why) if waited >= *wait => unknown = Some(why),
+                    _ => {}
+                }
+            }
+            watched.retain(|it| waited < it.wait);
+        }
+        unknown.map_or(Ok(Ok(())), Err)
+    }
+}
+
+/// Begins a [`Watch`] and checks it.
 pub(crate) async fn check_silent(
-    (bucket, keys): (&Arc<dyn Bucket>, &Keys),
+    backup: (&Arc<dyn Bucket>, &Keys),
     only: Option<&str>,
     next: &str,
     output: &Output,
 ) -> Result<Result<(), Failure>, String> {
-    let listed = timeout(LIST_TIMEOUT, last_series(bucket, keys, only)).await;
+    Watch::begin(backup, only).await?.check(next, output).await
+}
+
+async fn answer<T>(listing: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+    let listed = timeout(LIST_TIMEOUT, listing).await;
     let listed = listed.map_err(|_| format!("no answer within {} s", LIST_TIMEOUT.as_secs()))?;
-    let (mut watched, url) = (listed.map_err(|error| error.to_string())?, bucket.url());
-    if let Some(wait) = watched.iter().map(|it| it.wait).max().filter(|it| *it > LOOK_MIN) {
-        let seconds = wait.as_secs() + 1;
-        let note = format!("waiting up to {seconds} s to see whether {url} still gets deltas");
-        output.note(&printable(&note));
-    }
-    let began = Instant::now();
-    while !watched.is_empty() {
-        sleep(PAUSE).await;
-        let waited = began.elapsed();
-        for Watched { cluster_id, series, newest, .. } in &watched {
-            if let Ok(Ok(Some(found))) = timeout(LIST_TIMEOUT, series.newest()).await
-                && found > *newest
-            {
-                let what = format!("cluster {cluster_id} is alive: it still writes to {url}");
-                return Ok(Err(Failure::new(Exit::Precondition, printable(&what)).next(next)));
-            }
-        }
-        watched.retain(|it| waited < it.wait);
-    }
-    Ok(Ok(()))
+    listed.map_err(|error| error.to_string())
 }
 
 /// Formats the warning for the outer error of [`check_silent`].

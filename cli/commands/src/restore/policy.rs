@@ -1,12 +1,18 @@
-//! Restores a base's access policy, for `--with-grants`, before the keyspaces open.
+//! Restores a base's access policy, before the keyspaces open.
 //!
-//! - Grants, limits and audit rules of a keyspace come with it, under its new name.
-//! - Revoked keys come with every restore into another cluster.
-//! - Tokens, issuers, the mode and the other limits and audit rules come with `--all` into another
-//!   cluster, unless in place. The base's own cluster has removed on purpose those that it lacks.
+//! Every restore brings the *safeguards*, or fails:
 //!
-//! An entry that the cluster has under the same name stays, and the mode never becomes laxer. Each
-//! entry is an ordinary change of the policy, so the cluster authorizes, checks and audits it.
+//! - Revoked keys come with a restore into another cluster.
+//! - What was audited is audited in the keyspace that gets the keys.
+//!
+//! `--with-grants` adds the rest:
+//!
+//! - Grants and limits of a keyspace come with it, under its new name.
+//! - Tokens, issuers, the mode and the other limits come with `--all` into another cluster, unless
+//!   in place. The base's own cluster has removed on purpose those that it lacks.
+//!
+//! Any other entry that the cluster has under the same name stays, and the mode never becomes laxer.
+//! Each entry is an ordinary change of the policy, so the cluster authorizes, checks and audits it.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +29,7 @@ use crate::output::Output;
 use crate::quote::printable;
 
 use super::control::Control;
-use super::plan::{Mode, Plan};
+use super::plan::{Mode, Plan, Selected};
 
 /// The cluster that a restore fills.
 #[derive(Clone, Copy)]
@@ -33,8 +39,39 @@ pub(super) struct Destination<'a> {
     pub(super) ids: &'a BTreeMap<String, u32>,
 }
 
-/// Adds the policy if the options ask for it. `newer` has the cluster and the policy of newer
-/// manifests. Returns the number of entries, besides grants, that the cluster lacked.
+/// Adds the safeguards that the cluster lacks, except those of keyspaces that do not exist yet.
+/// `newer` has the cluster and the policy of newer manifests. Returns their number.
+pub(super) async fn safeguard(
+    control: &impl Control,
+    plan: &Plan,
+    newer: &[(String, Bytes)],
+    here: Destination<'_>,
+    output: &Output,
+) -> Result<usize, Failure> {
+    let backed_up = backed_up(plan, newer).map_err(|error| unreadable(&error))?;
+    if backed_up.revoked.is_empty() && backed_up.audit_rules.is_empty() {
+        return Ok(0);
+    }
+    let current = control.policy().await?.unwrap_or_default();
+    let changes = missing_safeguards(plan, &backed_up, &current, here);
+    for change in changes.iter().filter(|_| !plan.options.dry_run) {
+        let warnings = control.change_policy(change).await.map_err(|error| {
+            let failure = Failure::change(printable(&describe(change)), &error);
+            match error.kind() {
+                ErrorKind::NotAllowed => failure.next(
+                    "a restore keeps the backup's revocations and audit rules, so let a principal \
+                     with admin on * run it",
+                ),
+                _ => failure,
+            }
+        })?;
+        warnings.iter().for_each(|warning| warn(output, warning));
+    }
+    Ok(changes.len())
+}
+
+/// Adds the rest of the policy if the options ask for it. Returns the number of its entries, besides
+/// grants, that the cluster lacked.
 pub(super) async fn restore(
     control: &impl Control,
     plan: &Plan,
@@ -44,15 +81,8 @@ pub(super) async fn restore(
 ) -> Result<usize, Failure> {
     let (manifest, grants) = (plan.manifest(), plan.grants());
     let applies = plan.options.with_grants && !plan.options.dry_run;
-    let warn = |warning: &str| output.note(&format!("warning: {}", printable(warning)));
-    let backed_up = match backed_up(plan, newer) {
-        Ok(policy) => policy,
-        Err(error) if applies => {
-            let what = format!("cannot read the backup's access policy: {error}");
-            return Err(Failure::failed(what).next("leave out --with-grants"));
-        }
-        Err(_) => v1::Policy::default(),
-    };
+    let warn = |warning: &str| warn(output, warning);
+    let backed_up = backed_up(plan, newer).map_err(|error| unreadable(&error))?;
     let mut changes = Vec::new();
     if backed_up != v1::Policy::default() {
         let current = control.policy().await?.unwrap_or_default();
@@ -62,7 +92,7 @@ pub(super) async fn restore(
         }
     }
     let has_only_grants = manifest.policy.is_empty() && !grants.is_empty();
-    if applies && has_only_grants && manifest.cluster_id != here.cluster_id {
+    if has_only_grants && manifest.cluster_id != here.cluster_id {
         warn(
             "this base holds only the grants of the access policy: revoke keys again, and set \
              tokens, issuers, limits and audit rules",
@@ -77,7 +107,7 @@ pub(super) async fn restore(
             // The administrator of a keyspace may restore it, but not set all that concerns it.
             Err(error)
                 if error.kind() == ErrorKind::NotAllowed
-                    && matches!(change, Change::SetAudit(_) | Change::SetLimit(_)) =>
+                    && matches!(change, Change::SetLimit(_)) =>
             {
                 warn(&format!("cannot {}: {error}", describe(change)));
             }
@@ -87,11 +117,19 @@ pub(super) async fn restore(
             }
         }
     }
-    // Last, so that no grant serves a key that is yet to be revoked.
     if !grants.is_empty() {
         control.grant(&grants).await?.iter().for_each(|warning| warn(warning));
     }
     Ok(changes.len())
+}
+
+fn warn(output: &Output, warning: &str) {
+    output.note(&format!("warning: {}", printable(warning)));
+}
+
+fn unreadable(error: &prost::DecodeError) -> Failure {
+    Failure::failed(format!("cannot read the backup's access policy: {error}"))
+        .next("use the release that wrote the backup, or a later one")
 }
 
 /// Decodes the base's policy. An older base must not bring back a credential, so it gets the keys
@@ -120,7 +158,51 @@ fn is_whole(plan: &Plan, here: Destination<'_>) -> bool {
         && plan.manifest().cluster_id != here.cluster_id
 }
 
-/// Lists the changes that add what `current` lacks, except for grants.
+/// Returns whether a policy audits the reads and the writes of the keyspaces with these ids, where 0
+/// stands for the rule on all.
+fn audited(policy: &v1::Policy, ids: &[u32]) -> (bool, bool) {
+    let id_of = |rule: &v1::AuditRule| rule.keyspace.as_ref().map_or(0, |scope| scope.id);
+    let rules = || policy.audit_rules.iter().filter(|rule| ids.contains(&id_of(rule)));
+    (rules().any(|rule| rule.reads), rules().any(|rule| rule.writes))
+}
+
+/// Lists the changes that add the revocations and the auditing that `current` lacks.
+fn missing_safeguards(
+    plan: &Plan,
+    backed_up: &v1::Policy,
+    current: &v1::Policy,
+    here: Destination<'_>,
+) -> Vec<Change> {
+    let is_foreign = plan.manifest().cluster_id != here.cluster_id;
+    let is_new = |key: &&v1::RevokedKey| {
+        is_foreign && current.revoked.iter().all(|it| it.key_hash != key.key_hash)
+    };
+    let revoked = backed_up.revoked.iter().filter(is_new);
+    let mut changes: Vec<Change> = revoked.cloned().map(Change::RevokeKey).collect();
+    let mut audit = |name: &str, id: u32, (reads, writes): (bool, bool)| {
+        let (covered, own) = (audited(current, &[0, id]), audited(current, &[id]));
+        if (reads && !covered.0) || (writes && !covered.1) {
+            let keyspace = Some(v1::KeyspaceRef { name: name.to_owned(), id: 0 });
+            let (reads, writes) = (reads || own.0, writes || own.1);
+            changes.push(Change::SetAudit(v1::AuditRule { keyspace, reads, writes }));
+        }
+    };
+    if is_whole(plan, here) {
+        audit(ALL_KEYSPACES, 0, audited(backed_up, &[0]));
+    }
+    for Selected { source, target, .. } in &plan.keyspaces {
+        let Some(&id) = here.ids.get(&target.name) else { continue };
+        if is_foreign && !is_whole(plan, here) {
+            audit(&target.name, id, audited(backed_up, &[0, source.id]));
+        // The very keyspace that was backed up has lost its rule on purpose.
+        } else if is_foreign || id != source.id || plan.options.with_grants {
+            audit(&target.name, id, audited(backed_up, &[source.id]));
+        }
+    }
+    changes
+}
+
+/// Lists the changes that add what `current` lacks, except for grants and safeguards.
 fn missing(
     plan: &Plan,
     backed_up: &v1::Policy,
@@ -135,8 +217,8 @@ fn missing(
         tokens,
         issuers,
         limits,
-        revoked,
-        audit_rules,
+        revoked: _,
+        audit_rules: _,
     } = backed_up;
     let is_whole = is_whole(plan, here);
     // The cluster keeps the entries of a deleted keyspace until its policy next changes.
@@ -151,20 +233,6 @@ fn missing(
         Some(v1::KeyspaceRef { name, id: 0 })
     };
     let mut changes = Vec::new();
-    if plan.manifest().cluster_id != here.cluster_id {
-        let is_new =
-            |key: &&v1::RevokedKey| current.revoked.iter().all(|it| it.key_hash != key.key_hash);
-        changes.extend(revoked.iter().filter(is_new).cloned().map(Change::RevokeKey));
-    }
-    for rule in audit_rules {
-        let Some(scope) = new_scope(&rule.keyspace) else { continue };
-        let is_same = |it: &v1::AuditRule| {
-            is_live(&it.keyspace) && it.keyspace.as_ref().is_some_and(|it| it.name == scope.name)
-        };
-        if !current.audit_rules.iter().any(is_same) {
-            changes.push(Change::SetAudit(v1::AuditRule { keyspace: Some(scope), ..rule.clone() }));
-        }
-    }
     // Before the limits, or each that names one of them would cause a warning.
     if is_whole {
         let is_new = |issuer: &&v1::Issuer| current.issuers.iter().all(|it| it.name != issuer.name);

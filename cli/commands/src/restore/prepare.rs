@@ -26,6 +26,7 @@ use crate::retries::{OUTAGE_MAX, call, fetch};
 
 use super::control::{Control, Recorded};
 use super::plan::{Mode, Options, Plan};
+use super::predecessor::Predecessor;
 use super::replay::{check_files, survey};
 
 /// Newest bases that are searched for an unfinished restore if the caller may not list operations.
@@ -65,6 +66,7 @@ pub(super) struct Prepared {
     pub(super) keys: Keys,
     /// The flags that reach the same moment from the base before this one.
     pub(super) older: Option<String>,
+    pub(super) predecessor: Option<Predecessor>,
 }
 
 /// Prepares a restore, changing nothing.
@@ -125,7 +127,8 @@ pub(super) async fn prepare(
         ),
     }
     let older = source::older_flags(backup, plan.moment.base.manifest().version, &options.source);
-    Ok(Prepared { plan: Arc::new(plan), erasures, keys: backup.keys.clone(), older })
+    let predecessor = Predecessor::find(client, &plan, backup, output).await?;
+    Ok(Prepared { plan: Arc::new(plan), erasures, keys: backup.keys.clone(), older, predecessor })
 }
 
 /// Chooses the way of the records, unless an earlier run has, and reads the plan's deltas, so that

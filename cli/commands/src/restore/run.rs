@@ -30,6 +30,7 @@ use super::fill::{Versions, fill};
 use super::plan::{Mode, Plan};
 use super::policy::{self, Destination};
 use super::position::{LoadPosition, RestorePosition};
+use super::predecessor::Predecessor;
 use super::prepare::{Prepared, not_empty, probe};
 use super::stop::Stop;
 use super::subscriptions::renumbering;
@@ -73,6 +74,15 @@ struct Run<'a, C> {
     bytes_done: Arc<AtomicU64>,
 }
 
+/// What a run has done and found before its job began.
+struct Earlier {
+    /// The number of revocations and audit rules that it has added.
+    safeguards: usize,
+    /// The ids of the keyspaces that existed, by name.
+    ids: BTreeMap<String, u32>,
+    predecessor: Option<Predecessor>,
+}
+
 /// Runs a restore until it is complete, fails, or `interrupt` resolves.
 pub(super) async fn execute(
     client: &Client,
@@ -81,31 +91,53 @@ pub(super) async fn execute(
     output: &Output,
     mut interrupt: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Summary, Failure> {
-    let (Prepared { plan, erasures, keys, older }, started) = (prepared, Instant::now());
+    let (Prepared { plan, erasures, keys, older, predecessor }, started) =
+        (prepared, Instant::now());
     let request = plan.request(false);
-    let recorded = match plan.options.dry_run {
-        true => None,
-        false => tokio::select! {
-            biased;
-            recorded = control.begin(&request, &plan.ring) => Some(expect_job(recorded?)?),
-            () = interrupt.as_mut() => {
-                let what = "interrupted; the restore may have begun and closed its keyspaces";
-                let next = "run the same command to continue, or see coracle operation ls";
-                return Err(Failure::new(Exit::Interrupted, what).next(next));
-            }
-        },
+    let beginning = async {
+        // First, so that a caller who may not add them closes no keyspace.
+        let (ids, cluster_id) = (keyspace_ids(client).await?, cluster_id(client));
+        let here = Destination { cluster_id: &cluster_id, ids: &ids };
+        let added =
+            policy::safeguard(control, &plan, &erasures.newer_policies, here, output).await?;
+        let recorded = match plan.options.dry_run {
+            true => None,
+            false => Some(expect_job(control.begin(&request, &plan.ring).await?)?),
+        };
+        Ok::<_, Failure>((recorded, Earlier { safeguards: added, ids, predecessor }))
+    };
+    let (recorded, earlier) = tokio::select! {
+        biased;
+        begun = beginning => begun?,
+        () = interrupt.as_mut() => {
+            let what = "interrupted; the restore may have begun and closed its keyspaces";
+            let next = "run the same command to continue, or see coracle operation ls";
+            return Err(Failure::new(Exit::Interrupted, what).next(next));
+        }
     };
     let run = Run::new(client, control, output, plan, keys, recorded, request.fence)?;
     let result = tokio::select! {
         biased;
         () = interrupt.as_mut() => Err(Stop::Interrupted),
-        result = run.restore(erasures, started) => result,
+        result = run.restore(erasures, earlier, started) => result,
     };
     run.progress.borrow_mut().clear();
     match result {
         Ok(result) => result,
         Err(stop) => Err(run.pause(stop, older.as_deref()).await),
     }
+}
+
+/// Returns the ids of all keyspaces of the cluster by name.
+async fn keyspace_ids(client: &Client) -> Result<BTreeMap<String, u32>, Failure> {
+    let admin = client.admin();
+    let listed = call(|| admin.keyspaces()).await;
+    let listed = listed.map_err(|error| Failure::call("list the keyspaces", &error))?;
+    Ok(listed.into_iter().map(|it| (it.name, it.id)).collect())
+}
+
+fn cluster_id(client: &Client) -> String {
+    client.admin().cached_map().cluster_id
 }
 
 fn expect_job(recorded: Option<Recorded>) -> Result<Recorded, Failure> {
@@ -151,6 +183,7 @@ impl<'a, C: Control> Run<'a, C> {
     async fn restore(
         &self,
         mut erasures: Erasures,
+        earlier: Earlier,
         started: Instant,
     ) -> Result<Result<Summary, Failure>, Stop> {
         if !self.has_started.get() {
@@ -160,9 +193,15 @@ impl<'a, C: Control> Run<'a, C> {
             self.report(RestoreStep::Abandon, &refusal.what).await?;
             return Ok(Err(refusal));
         }
-        let ids = self.keyspace_ids().await?;
-        let cluster_id = self.client.admin().cached_map().cluster_id;
+        let (mut ids, cluster_id) = (earlier.ids.clone(), cluster_id(self.client));
+        ids.extend(self.ids.clone());
         let here = Destination { cluster_id: &cluster_id, ids: &ids };
+        let mut safeguards = earlier.safeguards;
+        // The job has created keyspaces.
+        if ids != earlier.ids {
+            let (plan, newer) = (&self.plan, &erasures.newer_policies);
+            safeguards += policy::safeguard(self.control, plan, newer, here, self.output).await?;
+        }
         let writer = self.write_and_report(here, &mut erasures).await?;
         let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
         let newer = &erasures.newer_policies;
@@ -171,6 +210,13 @@ impl<'a, C: Control> Run<'a, C> {
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
                 self.replace_fence().await?;
+            }
+        }
+        if let Some(predecessor) = earlier.predecessor {
+            tokio::select! {
+                biased;
+                retired = predecessor.retire(&cluster_id, self.output) => retired?,
+                stop = self.keep_reporting() => return Err(stop),
             }
         }
         self.report(RestoreStep::Finish, "").await?;
@@ -192,23 +238,12 @@ impl<'a, C: Control> Run<'a, C> {
             deletions_replayed: self.position.borrow().loads.map_or(0, |loads| loads.deletions),
             grants_added: if with_grants { grants.len() } else { 0 },
             grants_left_out: if with_grants { 0 } else { grants.len() },
-            policy_entries_added: if with_grants { entries } else { 0 },
+            policy_entries_added: safeguards + if with_grants { entries } else { 0 },
             policy_entries_left_out: if with_grants { 0 } else { entries },
-            may_have_undone_deletions: writer.may_undo_deletions(),
             erased_meanwhile: has_new_erasures && self.id.is_some(),
             samples: summary::samples(writer.samples()),
             seconds: started.elapsed().as_secs_f64(),
         }))
-    }
-
-    /// Returns the ids of all keyspaces of this cluster by name.
-    async fn keyspace_ids(&self) -> Result<BTreeMap<String, u32>, Failure> {
-        let admin = self.client.admin();
-        let listed = call(|| admin.keyspaces()).await;
-        let listed = listed.map_err(|error| Failure::call("list the keyspaces", &error))?;
-        let mut ids: BTreeMap<_, _> = listed.into_iter().map(|it| (it.name, it.id)).collect();
-        ids.extend(self.ids.clone());
-        Ok(ids)
     }
 
     /// Switches off the change logs that were off in the backup. Nodes check that against the
@@ -307,6 +342,7 @@ impl<'a, C: Control> Run<'a, C> {
                 result = self.write(&writer, here, erasures) => result,
                 stop = self.keep_reporting() => Err(stop),
                 never = self.show_progress() => match never {},
+                never = writer.hold_history() => match never {},
             };
             self.progress.borrow_mut().clear();
             fruitless =
@@ -316,6 +352,9 @@ impl<'a, C: Control> Run<'a, C> {
                     self.output.note("a load took too long: continuing after the complete files");
                     // Abandoned loads may still be on their way.
                     self.replace_fence().await?;
+                }
+                Err(Stop::Failed(failure)) if writer.has_lost_history() => {
+                    return Err(Stop::HistoryGone(failure));
                 }
                 result => return result.map(|()| writer),
             }
@@ -421,6 +460,7 @@ impl<'a, C: Control> Run<'a, C> {
             Stop::Superseded(_) => return stopped.failure(stop),
             Stop::Damaged(error) => error.to_string(),
             Stop::Interrupted => "interrupted".to_owned(),
+            Stop::HistoryGone(_) => "the history of its start is gone: cancel it".to_owned(),
             // The cause may name a key, which the readers of operations must not see.
             Stop::Failed(_) | Stop::VersionGone(_) => "the client has failed".to_owned(),
         };

@@ -16,6 +16,8 @@ pub(super) enum Stop {
     Superseded(String),
     /// A load has outlasted the history. Repeating all after the position at new versions helps.
     VersionGone(Failure),
+    /// A restore in place cannot tell what was deleted since it began, so no run can continue it.
+    HistoryGone(Failure),
     /// The user pressed Ctrl-C.
     Interrupted,
     /// Anything else.

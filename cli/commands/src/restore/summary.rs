@@ -55,9 +55,6 @@ pub(super) struct Summary {
     /// Entries of the access policy besides grants.
     pub(super) policy_entries_added: usize,
     pub(super) policy_entries_left_out: usize,
-    /// Whether absent keys came back after the start of a restore in place had left the history.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) may_have_undone_deletions: bool,
     /// Whether keys were erased after the first run of a restore in place began.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) erased_meanwhile: bool,
@@ -182,8 +179,7 @@ impl Summary {
         let mut notes = Vec::new();
         if self.policy_entries_left_out > 0 {
             notes.push(format!(
-                "warning: the backup has {}, such as revoked keys and audit rules, that only \
-                 --with-grants restores",
+                "the backup has {}, such as tokens and limits, that only --with-grants restores",
                 access_settings(self.policy_entries_left_out)
             ));
         }
@@ -205,13 +201,6 @@ impl Summary {
                  --now{flag} for each, and then catch them up by a scan",
                 self.subscriptions.join(", ")
             )));
-        }
-        if self.may_have_undone_deletions {
-            notes.push(
-                "warning: the restore took longer than the keyspace's history, so keys that were \
-                 deleted meanwhile may be back"
-                    .to_owned(),
-            );
         }
         notes
     }
@@ -247,6 +236,14 @@ impl Stopped<'_> {
             }
             Stop::Damaged(error) => {
                 source::failure("read the backup", &error).next(self.after_damage(&error))
+            }
+            Stop::HistoryGone(failure) => {
+                let cancel = self.id.map(|id| format!("coracle operation cancel {id}, and "));
+                failure.next(format!(
+                    "{}run the same command again. It then also brings back the keys that were \
+                     deleted meanwhile",
+                    cancel.unwrap_or_default()
+                ))
             }
             Stop::Interrupted => self.continuable(Failure::new(Exit::Interrupted, "interrupted")),
             Stop::Failed(failure) | Stop::VersionGone(failure) => self.continuable(failure),

@@ -2,6 +2,7 @@
 //! in place, where they are compared first. `decide` makes the decisions.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -9,11 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Operation, Outcome, Version};
 use futures_util::future::try_join_all;
+use futures_util::{FutureExt, StreamExt, stream};
 
 use crate::admin::progress::now_ms;
 use crate::batcher::{Batcher, Sent};
 use crate::encoding::escape;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::pace::{Pace, Turn};
 use crate::retries::{Retries, call};
 
@@ -31,6 +33,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout of one read. The reads of all batches in progress share the link, with up to 16 MiB.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval between renewals of the hold of a restore in place: a third of the default history.
+const HOLD_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Keyspaces whose hold is renewed at once. Further ones wait.
+const HOLDS_IN_FLIGHT: usize = 8;
 
 /// Times a record is written before a wrong read-back fails the restore.
 const WRITES_PER_RECORD_MAX: u32 = 4;
@@ -72,7 +80,7 @@ pub(super) struct Writer {
     /// otherwise wait until each earlier record has had its turn and its retries.
     failed: OnceLock<(String, Error)>,
     may_write_late: AtomicBool,
-    may_undo_deletions: AtomicBool,
+    has_lost_history: AtomicBool,
     samples: Mutex<Samples>,
 }
 
@@ -133,7 +141,7 @@ impl Writer {
             in_flight: Pace::new(RECORDS_IN_FLIGHT_MAX, Duration::MAX),
             failed: OnceLock::new(),
             may_write_late: AtomicBool::new(false),
-            may_undo_deletions: AtomicBool::new(false),
+            has_lost_history: AtomicBool::new(false),
             samples: Mutex::default(),
         }
     }
@@ -143,9 +151,24 @@ impl Writer {
         self.may_write_late.load(Ordering::Relaxed)
     }
 
-    /// Returns whether absent keys came back after the restore's start had left the history.
-    pub(super) fn may_undo_deletions(&self) -> bool {
-        self.may_undo_deletions.load(Ordering::Relaxed)
+    /// Returns whether the writer has failed because the restore's start has left the history.
+    pub(super) fn has_lost_history(&self) -> bool {
+        self.has_lost_history.load(Ordering::Relaxed)
+    }
+
+    /// Keeps the start of a restore in place readable, as a slow scan keeps its version. The hold
+    /// outlasts the run by five minutes, within which another can continue.
+    pub(super) async fn hold_history(&self) -> Infallible {
+        let held = if self.mode == Mode::Closed { &[] } else { &self.targets[..] };
+        loop {
+            let renewals = stream::iter(held).for_each_concurrent(HOLDS_IN_FLIGHT, |target| {
+                // A page of one byte only keeps the version, whatever the range holds.
+                let scan = target.handle.scan("\0".."\0\0").at(self.began).page_bytes(1);
+                // The next renewal makes up for a failure, and a loss shows in `keep_deletions`.
+                scan.timeout(HOLD_INTERVAL).page_to_end().into_future().map(drop)
+            });
+            tokio::join!(renewals, tokio::time::sleep(HOLD_INTERVAL));
+        }
     }
 
     /// Returns the keys that a dry run has collected.
@@ -200,8 +223,13 @@ impl Writer {
                 Err(error) => error,
             };
             if error.kind() == ErrorKind::VersionGone {
-                self.may_undo_deletions.store(true, Ordering::Relaxed);
-                return Ok(());
+                self.has_lost_history.store(true, Ordering::Relaxed);
+                let what = format!(
+                    "the history of keyspace {} no longer reaches the start of this restore, which \
+                     would bring back keys that were deleted since",
+                    target.name
+                );
+                return Err(Failure::new(Exit::Precondition, what));
             }
             if let Err(error) = retries.after(error).await {
                 return Err(Failure::call(format!("read keyspace {}", target.name), &error));

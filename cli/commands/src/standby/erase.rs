@@ -1,5 +1,5 @@
-//! Repeats on a standby the erasures that the primary made after the state that a failover opens.
-//! They are known if the backup goes on beyond damage or a gap.
+//! Repeats on a standby the erasures and revocations that the primary made after the state that a
+//! failover opens. They are known if the backup goes on beyond damage or a gap.
 
 use coracle_backup::delta::State;
 use coracle_backup::erasures::{Erased, Erasures, version_ms};
@@ -7,13 +7,20 @@ use coracle_backup::manifest::Manifest;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
 
+use crate::failure::Failure;
+
+use super::decide::policy_of;
 use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
 impl StandbyFollower<'_> {
     /// Deletes the keys of the erasures that the `applied` state lacks, and returns those erasures.
-    pub(super) async fn erase_later(&self, applied: &State) -> Result<Vec<v1::Erasure>, Stop> {
-        let later = later_erasures(applied, &self.newest_states().await?);
+    pub(super) async fn erase_later(
+        &self,
+        applied: &State,
+        newer: &[State],
+    ) -> Result<Vec<v1::Erasure>, Stop> {
+        let later = later_erasures(applied, newer);
         for keyspace in applied.keyspaces.iter().filter(|it| applied.since(it.id).is_some()) {
             let erased = erased_in(keyspace, &later, version_ms(self.position.applied));
             if erased != Erased::default() {
@@ -25,7 +32,7 @@ impl StandbyFollower<'_> {
 
     /// Reads the newest delta and the newest base that are intact, if they are newer than the
     /// standby. Each lists all earlier erasures.
-    async fn newest_states(&self) -> Result<Vec<State>, Stop> {
+    pub(super) async fn newest_states(&self) -> Result<Vec<State>, Stop> {
         let (origin, applied) = (self.origin, self.position.applied);
         let folder = origin.newest_series().await?;
         let series = origin.series(&folder);
@@ -42,6 +49,22 @@ impl StandbyFollower<'_> {
         }
         Ok(states)
     }
+}
+
+/// Returns the policy of the `applied` state, with the keys that `newer` ones revoke.
+pub(super) fn with_later_revocations(
+    applied: &State,
+    newer: &[State],
+) -> Result<Option<v1::Policy>, Failure> {
+    let Some(mut policy) = policy_of(applied)? else { return Ok(None) };
+    for state in newer {
+        for key in policy_of(state)?.unwrap_or_default().revoked {
+            if policy.revoked.iter().all(|it| it.key_hash != key.key_hash) {
+                policy.revoked.push(key);
+            }
+        }
+    }
+    Ok(Some(policy))
 }
 
 fn unless_damaged<T>(result: Result<T, Stop>) -> Result<Option<T>, Stop> {
@@ -72,8 +95,22 @@ fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure], applied_ms: u64) ->
 #[cfg(test)]
 mod tests {
     use coracle_proto::credentials::Sha256;
+    use prost::Message;
 
     use super::*;
+
+    #[test]
+    fn a_key_that_was_revoked_beyond_the_damage_stays_revoked() {
+        let policy = |hashes: &[&'static str]| {
+            let key =
+                |&it: &&'static str| v1::RevokedKey { key_hash: it.into(), names: String::new() };
+            v1::Policy { revoked: hashes.iter().map(key).collect(), ..Default::default() }
+        };
+        let state =
+            |it: v1::Policy| State { policy: it.encode_to_vec().into(), ..State::default() };
+        let opened = with_later_revocations(&state(policy(&["a"])), &[state(policy(&["a", "b"]))]);
+        assert_eq!(opened.unwrap(), Some(policy(&["a", "b"])));
+    }
 
     #[test]
     fn only_an_erasure_that_the_opened_state_lacks_deletes_keys() {

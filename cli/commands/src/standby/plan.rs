@@ -1,7 +1,5 @@
 //! Finds out what following or a promotion would import and lose, and formats that.
 
-use std::time::Duration;
-
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::State;
 use coracle_client::Client;
@@ -17,9 +15,6 @@ use super::origin::Origin;
 use super::stop::{Stop, fetch};
 use super::stored;
 use super::sweep::{LOST_UNMARKED, lost_unmarked};
-
-/// Time to list the primary's subscriptions. One that has retired already never answers.
-const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What follows if a promotion cannot put its marker.
 pub(super) const NO_MARKER: &str = "without successor.crb, neither the old primary nor another \
@@ -60,9 +55,9 @@ pub(super) struct Plan {
     pub(super) end: (u64, State),
     /// The version of the last base that the standby will have imported.
     #[serde(skip)]
-    last_base: u64,
+    pub(super) last_base: u64,
     /// The subscriptions whose cursors are before that base; `None` if they are unknown.
-    subscriptions_with_gap: Option<Vec<String>>,
+    pub(super) subscriptions_with_gap: Option<Vec<String>>,
 }
 
 impl Plan {
@@ -170,15 +165,6 @@ impl Plan {
             last_base: position.base,
             ..Plan::default()
         }
-    }
-
-    /// Finds the subscriptions that would get a gap, because a base holds no changes.
-    pub(super) async fn check_subscriptions(&mut self, primary: &Client) {
-        let listed = tokio::time::timeout(LIST_TIMEOUT, primary.subscriptions()).await;
-        self.subscriptions_with_gap = listed.ok().and_then(Result::ok).map(|all| {
-            let behind = all.into_iter().filter(|it| it.acknowledged.0 < self.last_base);
-            behind.map(|it| it.name).collect()
-        });
     }
 
     /// Returns what the operator confirms.

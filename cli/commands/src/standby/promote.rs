@@ -18,12 +18,14 @@ use crate::{admin, prompt};
 use super::checks::{Checks, check_state};
 use super::connect_primary;
 use super::decide::{self, FollowerPosition, record_of};
+use super::erase::with_later_revocations;
 use super::follower::{Activity, StandbyFollower};
 use super::origin::Origin;
 use super::own_backup::OwnBackup;
 use super::plan::{NO_MARKER, Plan};
 use super::status::show;
 use super::stop::{Stop, change, check, refusal, state_of, with_next};
+use super::subscriptions::Cursors;
 
 /// Time in which a primary that still runs sees the marker, retires and puts a last delta.
 const LAST_DELTA_WAIT: Duration = Duration::from_secs(10);
@@ -94,8 +96,9 @@ pub(super) async fn run(
         let checks = Checks { args, output, client, standby, origin, plan };
         was_retired = checks.run(primary.as_ref(), &mut backup).await?;
     }
-    if let Some(primary) = &primary {
-        plan.check_subscriptions(primary).await;
+    if let Some(primary) = primary.as_ref().filter(|_| !was_retired) {
+        let cursors = Cursors::read(primary, args).await?;
+        plan.subscriptions_with_gap = Some(cursors.check(plan.last_base, args)?);
     }
     if args.dry_run {
         return output.item("StandbyPlan", &plan, || plan.text());
@@ -215,14 +218,19 @@ impl Promotion<'_> {
         self.check_applied().await?;
         let mut step = v1::DecideStep { final_version: 0, lost: true };
         if let Some(primary) = primary {
+            let mut cursors = Cursors::default();
             if self.may_abort {
                 // The confirmation and the import may have taken hours.
                 check(primary, "switch over", Step::CheckRetire(self.backup_name.clone())).await?;
+                cursors = Cursors::read(primary, self.args).await?;
+                cursors.check(self.follower.position.base, self.args)?;
             }
             self.note("retiring the primary");
             let final_version = self.retire(primary).await?;
             self.note("importing its last writes");
             self.reach(final_version).await?;
+            // That may have taken another base.
+            cursors.check(self.follower.position.base, self.args)?;
             self.check_applied().await?;
             step = v1::DecideStep { final_version, lost: false };
         }
@@ -292,11 +300,13 @@ impl Promotion<'_> {
             self.follower.empty(keyspace.id).await?;
         }
         let mut erasures = state.erasures.clone();
+        let mut newer = Vec::new();
         if takes_later {
-            erasures.extend(self.follower.erase_later(&state).await?);
+            newer = self.follower.newest_states().await?;
+            erasures.extend(self.follower.erase_later(&state, &newer).await?);
         }
         self.follower.record_erasures(&erasures).await?;
-        let policy = decide::policy_of(&state)?;
+        let policy = with_later_revocations(&state, &newer)?;
         self.follower.step("open the standby", Step::Open(v1::OpenStep { policy })).await?;
         if !is_marked {
             self.note(&format!("warning: {NO_MARKER}"));
@@ -322,7 +332,7 @@ impl Promotion<'_> {
             Err(Stop::Blocked(failure)) if may_stop && self.follower.position.is_whole() => {
                 self.note(&format!("warning: later writes are lost: {}", failure.what));
                 self.note(
-                    "warning: so are later revocations, and erasures that no intact object lists",
+                    "warning: so are the revocations and erasures that no intact object lists",
                 );
             }
             Err(Stop::Blocked(failure)) if self.args.lost && self.follower.position.is_whole() => {

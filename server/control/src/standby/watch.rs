@@ -169,13 +169,14 @@ impl Controller {
     }
 }
 
-/// Returns the warning about a cluster that a failover or a recovery has retired. Nobody has asked
+/// Returns the warning about a cluster that a marker has retired. Nobody has asked
 /// these nodes, so it may be a mistake.
 fn replaced(record: &StandbyRecord) -> Option<v1::NodeProblem> {
     record.retirement.as_ref().filter(|it| it.superseded && it.attempt == 0)?;
     Some(v1::NodeProblem {
         name: "writes_refused".to_owned(),
-        detail: "the cluster has retired, because a failover or a recovery took it for lost".into(),
+        detail: "the cluster has retired, because a failover, recovery or restore took it for lost"
+            .into(),
         next: "coracle standby status".to_owned(),
         ..Default::default()
     })

@@ -55,7 +55,7 @@ pub(super) struct Fixture {
     pub(super) cluster: FakeCluster,
     pub(super) client: Client,
     pub(super) buckets: MemoryBuckets,
-    bucket: Arc<dyn Bucket>,
+    pub(super) bucket: Arc<dyn Bucket>,
     /// The keys of the next objects, and of the command.
     pub(super) keys: Keys,
     /// The cluster's time at the start.
@@ -403,7 +403,8 @@ impl Control for Fixture {
     }
 
     async fn change_policy(&self, change: &Change) -> Result<Vec<String>, Error> {
-        assert!(self.job.borrow().is_some(), "the policy comes before the opening");
+        let is_safeguard = matches!(change, Change::RevokeKey(_) | Change::SetAudit(_));
+        assert_eq!(self.job.borrow().is_none(), is_safeguard, "before the closing, or the opening");
         self.changes.borrow_mut().push(change.clone());
         Ok(Vec::new())
     }

@@ -82,7 +82,7 @@ async fn a_continued_run_keeps_what_was_written_since_the_first_began() {
 }
 
 #[tokio::test]
-async fn a_deletion_since_the_start_is_kept_while_the_history_shows_it() {
+async fn a_deletion_since_the_start_is_kept_even_if_the_history_is_lost() {
     for has_history in [true, false] {
         let fixture = changed(Fixture::new().await).await;
         fixture.interrupt_at.set(Some(RestoreStep::Progress));
@@ -91,12 +91,23 @@ async fn a_deletion_since_the_start_is_kept_while_the_history_shows_it() {
         if !has_history {
             fixture.cluster.advance(Duration::from_secs(90));
         }
-        let summary = fixture.restore("-k users --in-place --exact").await.unwrap();
+        let next =
+            fixture.restore("-k users --in-place --exact").await.err().and_then(|it| it.next);
+        let must_begin_anew = next.map(|it| it.starts_with("coracle operation cancel 1,"));
+        assert_eq!(must_begin_anew, (!has_history).then_some(true));
         let contents = fixture.contents("users").await;
-        assert!(contents.contains_key("10"));
-        assert_eq!(contents.contains_key("30"), !has_history);
-        assert_eq!(summary.may_have_undone_deletions, !has_history);
+        assert_eq!(contents.contains_key("10"), has_history);
+        assert!(!contents.contains_key("30"));
     }
+}
+
+#[tokio::test]
+async fn a_slow_restore_keeps_renewing_its_hold() {
+    let fixture = changed(Fixture::new().await).await;
+    tokio::time::pause();
+    fixture.restore("-k users --in-place --rate 2").await.unwrap();
+    let requests = fixture.cluster.take_requests();
+    assert!(requests.iter().filter(|it| it.method == "scan" && it.key == "\0").count() >= 4);
 }
 
 #[tokio::test]

@@ -1,15 +1,20 @@
 //! Tests what a cluster needs to replace a lost one, besides the records.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coracle_backup::data::Record;
 use coracle_backup::manifest::Manifest;
+use coracle_backup::successor::Successor;
 use coracle_client::EntityRule;
+use coracle_client::admin::RestoreStep;
 use coracle_client::admin::access::{Grant, Role};
+use coracle_client::testing::FakeCluster;
 use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, AccessMode};
 use prost::Message;
 
-use super::fixture::{Fixture, ORDERS, USERS, keyspace, record, scope, users};
+use super::fixture::{CLUSTER, Fixture, ORDERS, USERS, keyspace, record, scope, state, users};
 use crate::failure::Exit;
 
 fn revoked(hash: &'static str) -> v1::RevokedKey {
@@ -54,7 +59,10 @@ async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
     let fixture = Fixture::new().await;
     fixture.add_base_with(1, Vec::new(), with_policy(&policy()));
     let summary = fixture.restore("--all").await.unwrap();
-    assert!(summary.notes()[0].contains("7 access settings") && fixture.changes.take().is_empty());
+    assert!(summary.notes()[0].contains("5 access settings"));
+    let safeguards =
+        [Change::RevokeKey(revoked("bob")), Change::SetAudit(audit(scope(0, "users")))];
+    assert_eq!(fixture.changes.take(), safeguards);
 
     fixture.restore("--all --with-grants").await.unwrap();
     let whole = [
@@ -75,6 +83,64 @@ async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
         Change::SetLimit(limit("own", scope(0, "then"))),
     ];
     assert_eq!(fixture.changes.take(), part);
+}
+
+#[tokio::test]
+async fn what_was_audited_stays_so_unless_its_own_keyspace_has_dropped_the_rule() {
+    let fixture = Fixture::new().await;
+    let listed = fixture.client.admin().keyspaces().await.unwrap();
+    let id = listed.iter().find(|it| it.name == "then").unwrap().id;
+    let rule = |id, name, reads, writes| v1::AuditRule { keyspace: scope(id, name), reads, writes };
+    let rules = |audit_rules| v1::Policy { audit_rules, ..Default::default() };
+    fixture.add_base_with(1, Vec::new(), with_policy(&rules(vec![rule(0, "*", true, false)])));
+    fixture.policy.replace(rules(vec![rule(id, "then", false, true)]));
+    fixture.restore("-k users --as then --in-place --dry-run").await.unwrap();
+    fixture.restore("-k users --as then --in-place").await.unwrap();
+    assert_eq!(fixture.changes.take(), [Change::SetAudit(rule(0, "then", true, true))]);
+
+    fixture.policy.take();
+    let own = Manifest {
+        cluster_id: fixture.client.admin().cached_map().cluster_id,
+        keyspaces: vec![keyspace(id, "then")],
+        ..with_policy(&rules(vec![rule(id, "then", true, false)]))
+    };
+    fixture.add_base_with(2, vec![record(USERS, "a", "1")], own);
+    fixture.restore("-k then --in-place").await.unwrap();
+    fixture.restore("-k then --as orders").await.unwrap();
+    assert_eq!(fixture.changes.take(), [Change::SetAudit(rule(0, "orders", true, false))]);
+}
+
+#[tokio::test]
+async fn a_cluster_retires_the_one_that_it_continues_unless_that_shows_a_sign_of_life() {
+    // The old cluster's next delta comes before the first change, during the restore, or never.
+    for (flags, delta_after, is_marked, is_refused) in [
+        ("--all", None, true, false),
+        ("--all", Some(2), false, true),
+        ("--all", Some(25), false, true),
+        ("--all --accept-alive", Some(2), true, false),
+        ("--all --without-marker", Some(2), false, false),
+        ("--all --dry-run", None, false, false),
+        ("-k users --as then", Some(2), false, false),
+    ] {
+        let fixture = Fixture::on(FakeCluster::shape().continues(CLUSTER).start()).await;
+        let state = || state(&[(ORDERS, "orders"), (USERS, "users")]);
+        fixture.add_base(1, users(1, "a"));
+        fixture.add_delta(2, state(), &[]).await;
+        tokio::time::pause();
+        let write = async {
+            let Some(seconds) = delta_after else { return };
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            fixture.add_delta(3, state(), &[]).await;
+        };
+        let (result, ()) = tokio::join!(fixture.restore(flags), write);
+        tokio::time::resume();
+        let refusal = result.err().map(|it| it.what.contains("still writes"));
+        assert_eq!(refusal, is_refused.then_some(true), "{flags} {delta_after:?}");
+        assert_eq!(fixture.last_step() == Some(RestoreStep::Pause), delta_after == Some(25));
+        let marker = Successor::read(&*fixture.bucket, &fixture.series(0), &fixture.keys).await;
+        let own = Successor::standby(&fixture.client.admin().cached_map().cluster_id);
+        assert_eq!(marker.unwrap(), is_marked.then_some(own), "{flags} {delta_after:?}");
+    }
 }
 
 #[tokio::test]
@@ -206,6 +272,6 @@ async fn the_newest_base_is_refused_if_a_lost_cluster_has_returned() {
 
     fixture.add_base(6, users(1, "stale"));
     assert!(chosen("--all").await.unwrap_err().next.unwrap().contains("--at latest"));
-    fixture.supersede(coracle_backup::successor::Successor::standby("next")).await;
+    fixture.supersede(Successor::standby("next")).await;
     assert_eq!(chosen("--all").await.unwrap(), fixture.hour(5), "the marker settles it");
 }

@@ -48,6 +48,9 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     stop_at_a_damaged_delta(&site, &west, client.put("damaged", "1").await.unwrap().version.0)
         .await;
     let switch = format!("standby promote {url} --from {east} --yes-i-mean {id}");
+    let dropping = format!("{switch} --without cache --no-backup");
+    assert_fails(on(&west, &dropping).await, 8, "with --accept-gap idle");
+    let switch = format!("{switch} --accept-gap idle");
     let without = fail_after_the_retirement(&site, &west, &switch).await;
 
     succeeded("put through both clusters", on(&both, "put listed 1").await);

@@ -1,0 +1,106 @@
+//! Retires the cluster that a restored one continues, by a marker in its continuous backup. Its
+//! nodes would otherwise serve old data if they returned.
+//!
+//! A drill may reach the bucket of a living cluster. So the backup is watched from before the first
+//! change until just before the keyspaces open, and any new delta fails the restore.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_backup::location::Location;
+use coracle_backup::successor::Successor;
+use coracle_backup::{Bucket, Error, Keys, layout};
+use coracle_client::Client;
+
+use crate::backup::alive::Watch;
+use crate::backup::source;
+use crate::failure::{Exit, Failure};
+use crate::output::Output;
+use crate::quote::printable;
+use crate::retries::{call, fetch};
+
+use super::plan::{Mode, Plan};
+
+/// What the operator can do if the cluster is alive.
+const IF_ALIVE: &str = "for a drill or a copy, pass --without-marker, and give no application \
+    this cluster's addresses. To replace that cluster, stop its nodes, or pass --accept-alive, \
+    which retires them";
+
+/// What the operator can do if the bucket refuses the marker, or does not show a sign of life.
+const IF_UNUSABLE: &str = "let this command list the bucket and write to it; or keep the old nodes \
+    off for good, and pass --without-marker";
+
+/// The cluster that a restore replaces.
+pub(super) struct Predecessor {
+    bucket: Arc<dyn Bucket>,
+    keys: Keys,
+    /// The series in which its nodes look for a marker.
+    series: String,
+    /// `None` if the operator accepts that it is alive.
+    watch: Option<Watch>,
+}
+
+impl Predecessor {
+    /// Returns the cluster that this one continues, if the plan replaces it and the backup has its
+    /// deltas but no marker. Fails if it is alive, or if the bucket would not take the marker.
+    pub(super) async fn find(
+        client: &Client,
+        plan: &Plan,
+        backup: &Location,
+        output: &Output,
+    ) -> Result<Option<Predecessor>, Failure> {
+        let (options, diagnosis) = (&plan.options, client.admin().diagnosis());
+        if options.mode != Mode::Closed || options.new_name.is_some() || options.without_marker {
+            return Ok(None);
+        }
+        let map = call(|| diagnosis.map_with_wire()).await;
+        let (_, map) = map.map_err(|error| Failure::call("read the shard map", &error))?;
+        if map.continues.is_empty() || plan.manifest().cluster_id == map.cluster_id {
+            return Ok(None);
+        }
+        let (bucket, keys) = (backup.bucket.clone(), backup.keys.clone());
+        let watch = Watch::begin((&bucket, &keys), Some(&map.continues)).await;
+        let watch = watch.map_err(|why| unknown(&why))?;
+        let Some(series) = watch.series().map(str::to_owned) else { return Ok(None) };
+        if !options.accept_alive {
+            watch.check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
+        }
+        if options.dry_run {
+            return Ok(None);
+        }
+        let probe = layout::probe(&series, crate::world::random_id(), 0);
+        let put = fetch(|| bucket.put(&probe, Bytes::from_static(b"probe"))).await;
+        // The command need not have that right, and a leftover is harmless.
+        let _ = bucket.delete(&probe).await;
+        put.map_err(|error| unmarked(&error))?;
+        let watch = (!options.accept_alive).then_some(watch);
+        Ok(Some(Predecessor { bucket, keys, series, watch }))
+    }
+
+    /// Puts the marker of the cluster with the id `own`, unless the other has shown a sign of life.
+    pub(super) async fn retire(self, own: &str, output: &Output) -> Result<(), Failure> {
+        let Predecessor { bucket, keys, series, watch } = self;
+        if let Some(watch) = watch {
+            watch.in_full().check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
+        }
+        let marker = Successor::standby(own);
+        let put = || async {
+            if Successor::exists(&*bucket, &series).await? {
+                return Ok(());
+            }
+            marker.put(&*bucket, &series, &keys, crate::world::salt()).await
+        };
+        fetch(put).await.map_err(|error| unmarked(&error))?;
+        output.note("the bucket has successor.crb, so the old nodes retire if they return");
+        Ok(())
+    }
+}
+
+fn unknown(why: &str) -> Failure {
+    let what = format!("cannot see whether the cluster that this one continues is alive: {why}");
+    Failure::new(Exit::Unreachable, printable(&what)).next(IF_UNUSABLE)
+}
+
+fn unmarked(error: &Error) -> Failure {
+    source::failure("put successor.crb, which retires the old nodes", error).next(IF_UNUSABLE)
+}
