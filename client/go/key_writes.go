@@ -3,20 +3,32 @@
 package coracle
 
 import (
+	"cmp"
 	"slices"
 	"strconv"
 
 	v1 "coracle/v1"
 )
 
-// keyWrites are puts, deletes and increments, in the caller's order.
+// keyWrites are puts, deletes, touches and increments, in the caller's order.
 type keyWrites []*v1.Operation
 
-func replaces(write *v1.Operation) bool { return write.GetPut() != nil || write.GetDelete() != nil }
+// putOf returns the put of either kind, or nil.
+func putOf(write *v1.Operation) *v1.PutOperation {
+	return cmp.Or(write.GetPut(), write.GetPutKeepTtl())
+}
 
-// with adds a write. An increment stays even if a put follows, because it may fail the commit.
+func replaces(write *v1.Operation) bool { return putOf(write) != nil || write.GetDelete() != nil }
+
+// mayFail returns whether a write can fail like a condition.
+func mayFail(write *v1.Operation) bool {
+	return write.GetIncrementWithin() != nil || write.GetTouch() != nil
+}
+
+// with adds a write. An increment or a touch stays even if a put follows, because it may fail the
+// commit. A put that keeps the TTL depends on the write before it.
 func (w keyWrites) with(write *v1.Operation) keyWrites {
-	if len(w) > 0 && replaces(write) && replaces(w[len(w)-1]) {
+	if len(w) > 0 && replaces(write) && write.GetPutKeepTtl() == nil && replaces(w[len(w)-1]) {
 		w = w[:len(w)-1]
 	}
 	return append(w, write)
@@ -30,13 +42,13 @@ func (w keyWrites) appliedTo(entry *Entry) *Entry {
 		if entry != nil {
 			value = entry.Value
 		}
-		if write.GetDelete() != nil {
+		if write.GetDelete() != nil || (write.GetTouch() != nil && entry == nil) {
 			entry = nil
 			continue
-		} else if put := write.GetPut(); put != nil {
+		} else if put := putOf(write); put != nil {
 			value = put.Value
-		} else if number, err := strconv.ParseInt(string(value), 10, 64); err == nil {
-			by := write.GetIncrement().GetBy() + write.GetIncrementKeepTtl().GetBy() + write.GetIncrementWithin().GetBy()
+		} else if number, err := strconv.ParseInt(string(value), 10, 64); err == nil && write.GetTouch() == nil {
+			by := write.GetIncrementClearTtl().GetBy() + write.GetIncrementKeepTtl().GetBy() + write.GetIncrementWithin().GetBy()
 			if sum := number + by; (sum < number) == (by < 0) {
 				value = strconv.AppendInt(nil, sum, 10)
 			}

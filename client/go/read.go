@@ -18,6 +18,10 @@ import (
 // multiGetKeysMax is the most keys of one request. More are read in several.
 const multiGetKeysMax = 1000
 
+// multiGetReadsMax is how often a MultiGet begins, if a shard's history lacks the version that its
+// parts need. It then fails with VersionGone.
+const multiGetReadsMax = 8
+
 // Entry is a key with its value.
 type Entry struct {
 	Key       string
@@ -184,32 +188,84 @@ func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.Pipe
 	return nil
 }
 
-// MultiGet returns the entries of many keys in their order, with nil for absent ones. To read
-// several entities at one version, pass [At] with a snapshot.
+// MultiGet returns the entries of many keys in their order, with nil for absent ones. It reads them
+// at one version, unless [MaxStaleness] or [AnyStaleness] allows stale reads.
 func (c *Client) MultiGet(ctx context.Context, keys []string, options ...ReadOption) ([]*Entry, error) {
 	r := readingOf(options)
 	if r.err != nil || len(keys) == 0 {
 		return nil, r.err
 	}
-	if len(keys) <= multiGetKeysMax {
-		entries, err := c.batchGet(ctx, keys, r)
-		if len(keys) == 1 || !errors.Is(err, TooLarge) {
+	var oldest uint64
+	for reads := 1; ; reads++ {
+		parts, err := c.readParts(ctx, keys, r)
+		if err != nil {
+			return nil, err
+		}
+		entries, err := c.atOneVersion(ctx, parts, oldest)
+		var gone *Error
+		if !errors.As(err, &gone) || !errors.Is(err, VersionGone) || reads == multiGetReadsMax {
 			return entries, err
+		}
+		oldest = gone.number("oldest_version")
+	}
+}
+
+// readPart is the keys of one request, their entries, and the versions at which those hold.
+type readPart struct {
+	keys     []string
+	entries  []*Entry
+	versions *v1.VersionSpan // Nil unless the read was linearizable.
+}
+
+// readParts reads keys in as many requests as their number and the size of their values need.
+func (c *Client) readParts(ctx context.Context, keys []string, r *reading) ([]readPart, error) {
+	if len(keys) <= multiGetKeysMax {
+		part, err := c.batchGet(ctx, keys, r)
+		if len(keys) == 1 || !errors.Is(err, TooLarge) {
+			return []readPart{part}, err
 		}
 	}
 	half := min(len(keys)/2, multiGetKeysMax)
-	first, err := c.MultiGet(ctx, keys[:half], options...)
+	first, err := c.readParts(ctx, keys[:half], r)
 	if err != nil {
 		return nil, err
 	}
-	rest, err := c.MultiGet(ctx, keys[half:], options...)
-	if err != nil {
-		return nil, err
-	}
-	return append(first, rest...), nil
+	rest, err := c.readParts(ctx, keys[half:], r)
+	return append(first, rest...), err
 }
 
-func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*Entry, error) {
+// atOneVersion joins the parts. If one ends before another begins, it reads those that are behind
+// again, at no version below oldest.
+func (c *Client) atOneVersion(ctx context.Context, parts []readPart, oldest uint64) ([]*Entry, error) {
+	var version uint64
+	for _, part := range parts {
+		version = max(version, part.versions.GetFirst())
+	}
+	isBehind := func(part readPart) bool { return part.versions != nil && part.versions.Last < version }
+	if slices.ContainsFunc(parts, isBehind) {
+		version = max(version, oldest)
+	}
+	var entries []*Entry
+	var gone error
+	for _, part := range parts {
+		if isBehind(part) {
+			again, err := c.MultiGet(ctx, part.keys, At(Version(version)))
+			if errors.Is(err, VersionGone) {
+				gone = err // The read wakes a quiet shard. All must have had one before the next attempt.
+			} else if err != nil {
+				return nil, err
+			}
+			part.entries = again
+		}
+		entries = append(entries, part.entries...)
+	}
+	if gone != nil {
+		return nil, gone
+	}
+	return entries, nil
+}
+
+func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) (readPart, error) {
 	get := &v1.BatchGetRequest{Keyspace: c.keyspace, Read: r.wire}
 	for _, key := range keys {
 		get.Keys = append(get.Keys, []byte(key))
@@ -220,18 +276,18 @@ func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*En
 		return &v1.PipelineRequest{Needs: r.needs(), Operation: &v1.PipelineRequest_BatchGet{BatchGet: get}}
 	})
 	if err != nil {
-		return nil, err
+		return readPart{}, err
 	}
 	items := response.GetBatchGet().GetItems()
 	if len(items) != len(keys) {
-		return nil, refusal(Internal, "the response does not match the request")
+		return readPart{}, refusal(Internal, "the response does not match the request")
 	}
 	entries := make([]*Entry, len(keys))
 	for i, item := range items {
 		entries[i] = entryOf(keys[i], item.Entry)
 		c.cluster.cache.observeRead(c.keyspace, keys[i], entries[i])
 	}
-	return entries, nil
+	return readPart{keys, entries, response.GetBatchGet().GetVersions()}, nil
 }
 
 // Snapshot fixes a version that covers every acknowledged write of all keyspaces. Pass it to [At]

@@ -35,8 +35,15 @@ func Prefix(prefix string) Range { return Range{Prefix: prefix} }
 // Key returns the range of one key.
 func Key(key string) Range { return Range{Start: key, End: key + "\x00"} }
 
-// All returns the range of all keys. Deleting refuses any other range without bounds.
+// All returns the range of all keys.
 func All() Range { return Range{isAll: true} }
+
+// All allows deleting a range that reaches an end of the keyspace, such as Range{Start: "a"}.
+// Otherwise a deletion needs a prefix, or both bounds.
+func (r Range) All() Range {
+	r.isAll = true
+	return r
+}
 
 func (r Range) bounds() (start, end, prefix []byte) {
 	return bound(r.Start), bound(r.End), []byte(r.Prefix)
@@ -225,15 +232,17 @@ type Steps struct {
 }
 
 func (c *Client) deletion(keys Range) (*v1.DeleteRangeRequest, error) {
-	if keys == (Range{}) {
-		return nil, refusal(InvalidArgument, "the range has no bound: pass All() to delete every key")
+	if !keys.isAll && keys.Prefix == "" && (keys.Start == "" || keys.End == "") {
+		return nil, refusal(InvalidArgument, "a delete-range needs a prefix, or a start and an end, that are "+
+			"not empty: to delete up to an end of the keyspace, pass All() or Range{Start: key}.All()")
 	}
-	request := &v1.DeleteRangeRequest{Keyspace: c.keyspace}
+	request := &v1.DeleteRangeRequest{Keyspace: c.keyspace, All: keys.isAll}
 	request.Start, request.End, request.Prefix = keys.bounds()
 	return request, nil
 }
 
-// DeleteRange deletes, in steps, the keys that exist when it begins. Later writes survive.
+// DeleteRange deletes, in steps, the keys that exist when it begins. Later writes survive. It needs
+// the roles write and scan, and a range with a prefix, with both bounds, or from [Range.All].
 func (c *Client) DeleteRange(ctx context.Context, keys Range) (deleted Deleted, err error) {
 	for deleted, err = range c.DeleteRangeSteps(ctx, keys, Steps{}) {
 	}

@@ -342,9 +342,9 @@ func (tx *Tx) Increment(key string, by int64, options ...WriteOption) {
 	tx.Apply(Increment(key, by, options...))
 }
 
-// Apply adds a put, a delete, an increment, a [Push] or a check, such as [Lock.Guard], to the commit.
-// A condition is judged against the state before the run's writes. If it is false, the transaction
-// fails with [ConditionFailed].
+// Apply adds any operation of a batch, such as [Lock.Guard], to the commit. It refuses [Replaced].
+// A condition is judged against the state before the run's writes. If it is false, or a touched key
+// is absent, the transaction fails with [ConditionFailed].
 func (tx *Tx) Apply(op Op) {
 	r := tx.run
 	defer r.enter()()
@@ -359,16 +359,15 @@ func (tx *Tx) Apply(op Op) {
 		check.wire.Condition, r.checks = condition, append(r.checks, check)
 	}
 	switch op.wire.GetKind().(type) {
-	case *v1.Operation_Put, *v1.Operation_Delete,
-		*v1.Operation_Increment, *v1.Operation_IncrementKeepTtl, *v1.Operation_IncrementWithin:
+	case *v1.Operation_Put, *v1.Operation_PutKeepTtl, *v1.Operation_Delete, *v1.Operation_Touch,
+		*v1.Operation_IncrementClearTtl, *v1.Operation_IncrementKeepTtl, *v1.Operation_IncrementWithin:
 		if _, ok := r.writes[at]; !ok {
 			r.written = append(r.written, at)
 		}
 		r.writes[at] = r.writes[at].with(op.wire)
 	case *v1.Operation_Check:
 	default:
-		r.err = cmp.Or(r.err, error(refusal(InvalidArgument, "a transaction takes only plain puts "+
-			"and deletes, increments, pushes and checks: use Get and Put")))
+		r.err = cmp.Or(r.err, error(refusal(InvalidArgument, "the commit of a transaction returns no entries: use Get")))
 	}
 }
 
@@ -387,8 +386,8 @@ func (tx *Tx) commit() error {
 			if entry != nil {
 				op = Check(at.key, IfVersion(entry.Version)).In(at.keyspace)
 			}
-			// One result could not tell a failed bound from a changed read.
-			if len(writes) > 0 && writes[0].GetIncrementWithin() == nil {
+			// One result could not tell a failed bound or touch from a changed read.
+			if len(writes) > 0 && !mayFail(writes[0]) {
 				op.wire.Kind, writes = writes[0].Kind, writes[1:]
 			}
 			ops = append(ops, op)
@@ -407,7 +406,7 @@ func (tx *Tx) commit() error {
 		return err
 	}
 	for i, op := range ops {
-		if isInvalid || !result.Ops[i].ConditionFailed || op.wire.GetIncrementWithin() != nil {
+		if isInvalid || !result.Ops[i].ConditionFailed || mayFail(op.wire) {
 			continue
 		}
 		var changed error = refusal(TransactionConflict, "%q has changed", op.key())

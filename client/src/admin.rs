@@ -276,9 +276,10 @@ impl Admin {
         Ok(supported_keyspaces(&keyspaces, &*self.table_for(&keyspaces).await))
     }
 
-    /// Creates a keyspace and waits until this client can use it.
+    /// Creates a keyspace and waits until this client can use it. In a cluster with several rings, a
+    /// new one needs [`Admin::create_keyspace_in`].
     pub async fn create_keyspace(&self, new: NewKeyspace) -> Result<KeyspaceInfo, Error> {
-        parse_keyspace(&self.create(DEFAULT_RING, new, false).await?)
+        parse_keyspace(&self.create("", new, false).await?)
     }
 
     async fn create(
@@ -290,6 +291,7 @@ impl Admin {
         limits::check_keyspace_name(&new.name)?;
         let history_ms = new.history.map_or(0, |history| history.as_millis() as u64);
         limits::check_history(history_ms)?;
+        self.ring_field(ring).await?;
         let request = v1::CreateKeyspaceRequest {
             name: new.name.clone(),
             entity_rule: Some(new.entity_rule.into()),
@@ -297,7 +299,7 @@ impl Admin {
             has_history: new.history.is_some(),
             validate_only: new.validate_only,
             change_log_off,
-            ring: self.ring_field(ring).await?,
+            ring: ring.to_owned(),
         };
         let deadline = Instant::now() + self.timeout();
         let created = self.call_any(Effect::Change, |node: Arc<Pipeline>| {

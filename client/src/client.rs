@@ -258,7 +258,7 @@ impl Keyspace {
         Get::new(self.context.clone(), key.into())
     }
 
-    /// Reads many keys, batched by shard. Yields `Vec<Option<Entry>>` in request order.
+    /// Reads many keys at one version. Yields `Vec<Option<Entry>>` in request order.
     pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet {
         MultiGet::new(self.context.clone(), keys.into_iter().map(Into::into).collect())
     }
@@ -281,7 +281,7 @@ impl Keyspace {
 
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
-    /// It clears the key's TTL, unless [`Increment::keep_ttl`] or [`Increment::ttl`] follows.
+    /// The key keeps its TTL, unless [`Increment::clear_ttl`] follows.
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         Increment::new(self.context.clone(), key.into(), by)
     }
@@ -299,7 +299,8 @@ impl Keyspace {
     }
 
     /// Deletes a range: `delete_range("a".."b")`, `delete_range(..).prefix("user/7/").atomic()`.
-    /// Yields [`DeletedRange`](crate::DeletedRange).
+    /// Yields [`DeletedRange`](crate::DeletedRange). It needs a prefix, two bounds, or
+    /// [`DeleteRange::all`].
     pub fn delete_range(&self, range: impl KeyRange) -> DeleteRange {
         DeleteRange::new(self.context.clone(), range)
     }

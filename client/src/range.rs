@@ -4,7 +4,7 @@
 //! A stepwise delete removes every key that existed when the call began and was not written since.
 //! Its first progress report deletes nothing and returns a token with a fixed version. Later writes
 //! survive, however late a step with that token arrives. A resumed call is part of the call that
-//! issued the token.
+//! issued the token. The tokens hold names of keys, so a stepwise delete needs the role `scan` too.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use coracle_proto::reason::Outcome;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{entity, limits, v1};
+use coracle_proto::{delete_range, entity, limits, v1};
 use futures_util::stream::try_unfold;
 use futures_util::{Stream, TryStreamExt};
 use tonic::{Response, Status, Streaming};
@@ -94,6 +94,13 @@ impl DeleteRange {
     /// Restricts the range to keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> DeleteRange {
         self.request.prefix = prefix.into();
+        self
+    }
+
+    /// Allows a range that reaches an end of the keyspace, such as `..` or `"a"..`. Otherwise the
+    /// call fails with `InvalidArgument` unless it has a prefix or two bounds that are not empty.
+    pub fn all(mut self) -> DeleteRange {
+        self.request.all = true;
         self
     }
 
@@ -217,6 +224,10 @@ impl RangeDeleter {
     async fn next(&mut self) -> Result<Option<DeleteProgress>, Error> {
         if std::mem::take(&mut self.needs_check) {
             limits::check_delete_range(&self.call.request)?;
+            if self.first_key.is_some() {
+                delete_range::check_bounded(&self.call.request, "add `.all()`")
+                    .map_err(|fault| Error::invalid(fault.message))?;
+            }
         }
         if self.call.done {
             return Ok(None);

@@ -1,7 +1,6 @@
 //! Defines the builders of single calls. When awaited, a builder encodes one operation, passes it
 //! to `driver` and decodes the response.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +9,22 @@ use bytes::Bytes;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
-use futures_util::future::{BoxFuture, TryFutureExt, join_all};
+use futures_util::future::{BoxFuture, TryFutureExt};
 
 use crate::answer::{Cas, Counter, Entry, Read, Served, Version, Written};
 use crate::driver::{Call, DirectGet, Driver};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::mark::WriteMark;
 use crate::session::Consistency;
 
 mod batch;
+mod multi_get;
 mod operation;
 mod small;
 
 pub use batch::Batch;
+pub use multi_get::MultiGet;
+pub(crate) use multi_get::batch_get;
 pub use operation::Operation;
 pub use small::{Counted, Replaced, Touch};
 
@@ -110,7 +112,7 @@ impl Get {
     }
 
     /// Reads the state as of `version`, always from the leader. Fails with
-    /// [`ErrorKind::VersionGone`] if the version is older than the keyspace's history.
+    /// [`VersionGone`](crate::ErrorKind::VersionGone) if the version is older than the keyspace's history.
     pub fn at(mut self, version: Version) -> Get {
         self.at = Some(version);
         self
@@ -385,14 +387,18 @@ impl Increment {
         Increment { context, operation: Operation::increment(key, by), ttl: None }
     }
 
-    /// Keeps the counter's expiry, which a plain increment clears. Fails with
-    /// [`ErrorKind::Unsupported`] until an upgrade from the first release has been finalized.
+    /// Removes the counter's expiry.
+    pub fn clear_ttl(self) -> Increment {
+        Increment { operation: self.operation.clear_ttl(), ..self }
+    }
+
+    /// Keeps the counter's expiry, which is the default.
     pub fn keep_ttl(self) -> Increment {
         Increment { operation: self.operation.keep_ttl(), ..self }
     }
 
-    /// Like [`Increment::keep_ttl`], and gives this TTL to a counter that was absent or expired. A
-    /// counter that exists without a TTL gets none.
+    /// Gives this TTL to a counter that was absent or expired. One that exists keeps its expiry, or
+    /// stays without one.
     pub fn ttl(self, ttl: Duration) -> Increment {
         Increment { operation: self.operation.ttl(ttl), ttl: Some(ttl), ..self }
     }
@@ -422,145 +428,6 @@ impl IntoFuture for Increment {
             }
         })
     }
-}
-
-/// Builder of a multi-key read, batched by shard. Awaiting it yields `Vec<Option<Entry>>` in
-/// request order; one failed key fails the call. Keys may be read at different moments: for a
-/// consistent view, scan, name a version or use a [transaction](crate::Keyspace::transact).
-#[must_use = "a call does nothing unless awaited"]
-pub struct MultiGet {
-    context: CallContext,
-    keys: Vec<Bytes>,
-    at: Option<Version>,
-}
-
-impl MultiGet {
-    pub(crate) fn new(context: CallContext, keys: Vec<Bytes>) -> MultiGet {
-        MultiGet { context, keys, at: None }
-    }
-
-    /// Sets the call's timeout, retries included.
-    pub fn timeout(mut self, timeout: Duration) -> MultiGet {
-        self.context.timeout = Some(timeout);
-        self
-    }
-
-    /// Overrides the handle's read consistency.
-    pub fn consistency(mut self, consistency: Consistency) -> MultiGet {
-        self.context.consistency = consistency;
-        self
-    }
-
-    /// Sends even linearizable reads to the nearest replica. See [`Get::from_any_replica`].
-    pub fn from_any_replica(mut self) -> MultiGet {
-        self.context.any_replica = true;
-        self
-    }
-
-    /// Reads the state as of `version`. See [`Get::at`].
-    pub fn at(mut self, version: Version) -> MultiGet {
-        self.at = Some(version);
-        self
-    }
-
-    /// Reads the keys and returns a separate result for each, in request order.
-    pub async fn each(mut self) -> Vec<Result<Option<Entry>, Error>> {
-        match self.context.read_options_at(self.at) {
-            Ok(read) => self.each_with(read).await,
-            Err(error) => vec![Err(error); self.keys.len()],
-        }
-    }
-
-    /// Like [`MultiGet::each`], with these options in each request.
-    pub(crate) fn each_with(
-        self,
-        read: Option<v1::ReadOptions>,
-    ) -> BoxFuture<'static, Vec<Result<Option<Entry>, Error>>> {
-        Box::pin(self.each_with_unboxed(read))
-    }
-
-    async fn each_with_unboxed(
-        self,
-        read: Option<v1::ReadOptions>,
-    ) -> Vec<Result<Option<Entry>, Error>> {
-        let mut results: Vec<Option<Result<Option<Entry>, Error>>> = vec![None; self.keys.len()];
-        let mut parts: BTreeMap<_, Vec<(usize, Bytes)>> = BTreeMap::new();
-        for (index, key) in self.keys.into_iter().enumerate() {
-            match limits::check_key(&key) {
-                Ok(()) => {
-                    let shard = self.context.driver.shard_of(&self.context.keyspace, &key);
-                    parts.entry(shard).or_default().push((index, key));
-                }
-                Err(limit) => results[index] = Some(Err(limit.into())),
-            }
-        }
-        let parts = parts.into_values().flat_map(|keys| {
-            let chunks = keys.chunks(limits::BATCH_GET_KEYS_MAX).map(<[_]>::to_vec);
-            chunks.collect::<Vec<_>>()
-        });
-        let parts = parts.map(|keys| read_chunk(self.context.clone(), keys, read.clone()));
-        for (index, result) in join_all(parts).await.into_iter().flatten() {
-            results[index] = Some(result);
-        }
-        let each = results.into_iter();
-        each.map(|result| result.expect("every key was read or rejected")).collect()
-    }
-}
-
-impl IntoFuture for MultiGet {
-    type Output = Result<Vec<Option<Entry>>, Error>;
-    type IntoFuture = Pending<Vec<Option<Entry>>>;
-
-    fn into_future(self) -> Pending<Vec<Option<Entry>>> {
-        Box::pin(async move { self.each().await.into_iter().collect() })
-    }
-}
-
-type KeyResults = Vec<(usize, Result<Option<Entry>, Error>)>;
-
-/// Reads keys of one shard. Splits the request in half if the response would be too large.
-async fn read_chunk(
-    context: CallContext,
-    keys: Vec<(usize, Bytes)>,
-    read: Option<v1::ReadOptions>,
-) -> KeyResults {
-    let error = match batch_get(context.clone(), &keys, read.clone()).await {
-        Ok(entries) => {
-            let indexes = keys.into_iter().map(|(index, _)| index);
-            return indexes.zip(entries.into_iter().map(Ok)).collect();
-        }
-        Err(error) => error,
-    };
-    if error.kind() == ErrorKind::TooLarge && keys.len() > 1 {
-        let (first, second) = keys.split_at(keys.len() / 2);
-        let mut part: KeyResults =
-            Box::pin(read_chunk(context.clone(), first.to_vec(), read.clone())).await;
-        part.extend(Box::pin(read_chunk(context, second.to_vec(), read)).await);
-        return part;
-    }
-    keys.into_iter().map(|(index, _)| (index, Err(error.clone()))).collect()
-}
-
-/// Reads keys in one request. Their indexes are ignored.
-pub(crate) fn batch_get(
-    context: CallContext,
-    keys: &[(usize, Bytes)],
-    read: Option<v1::ReadOptions>,
-) -> BoxFuture<'_, Result<Vec<Option<Entry>>, Error>> {
-    Box::pin(async move {
-        let request = v1::BatchGetRequest {
-            keyspace: context.keyspace_name(),
-            keys: keys.iter().map(|(_, key)| key.clone()).collect(),
-            read,
-        };
-        match context.call(keys[0].1.clone(), WireOperation::BatchGet(request)).await? {
-            Answer::BatchGet(response) if response.items.len() == keys.len() => {
-                let items = response.items.into_iter();
-                Ok(items.map(|item| item.entry.map(Entry::from_wire)).collect())
-            }
-            _ => Err(Error::wrong_response(false)),
-        }
-    })
 }
 
 fn unconditional(outcome: Cas) -> Result<Written, Error> {

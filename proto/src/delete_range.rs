@@ -40,6 +40,21 @@ pub fn read(
     Ok(Some(Asked { start: start.into(), end: end.map(Bytes::from), position, token }))
 }
 
+/// Refuses a range that reaches an end of the keyspace, unless the request says that it means to.
+/// An unset variable or a forgotten argument gives such a range. `remedy` says how to set `all`.
+pub fn check_bounded(request: &v1::DeleteRangeRequest, remedy: &str) -> Result<(), Fault> {
+    let has_bounds = !request.start.is_empty() && !request.end.is_empty();
+    // A token comes from a call that has passed this check.
+    if request.all || has_bounds || !request.prefix.is_empty() || !request.resume_token.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "a delete-range needs a prefix, or a start and an end, that are not empty: to delete up to \
+         an end of the keyspace, {remedy}"
+    );
+    Err(Fault::invalid("all", message))
+}
+
 /// Returns the arc that holds only `position`.
 pub fn arc_of(position: Position) -> Arc {
     let Position(at) = position;

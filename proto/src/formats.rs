@@ -27,7 +27,8 @@ pub const RESTORE_IMPORTS: u32 = 6;
 pub const DELTA_PARTS: u32 = 6;
 /// Adds rings other than `default`, and the descriptor that names one.
 pub const RINGS: u32 = 6;
-/// Adds the nonce of a request id, and the increment that gives a TTL to any key without one.
+/// Adds two holds to a shard's limit. Refuses what clients of 0.6.0 cannot say that they mean: an
+/// open delete-range, and a new keyspace without a ring.
 pub const SAFE_DEFAULTS: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;

@@ -67,6 +67,8 @@ pub mod token;
 
 pub mod delete_range;
 
+pub mod versions;
+
 pub mod sequences;
 
 pub mod cluster;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::layout::{self, DEFAULT_RING};
 use crate::limits::{RING_NAME_MAX, check_keyspace_name};
-use crate::v1;
+use crate::{formats, v1};
 
 /// The id of the ring `default`.
 pub const DEFAULT: u64 = 0;
@@ -39,6 +39,29 @@ pub fn find(map: &v1::ShardMap, wanted: &str) -> Result<u64, String> {
             known.join(", ")
         )
     })
+}
+
+/// Returns the ring in which a request creates a keyspace. If it names none, that is the ring of the
+/// existing keyspace, or else the only one. The error is for the requester.
+pub fn requested(map: &v1::ShardMap, request: &v1::CreateKeyspaceRequest) -> Result<u64, String> {
+    let keyspace = &request.name;
+    if !request.ring.is_empty() {
+        return find(map, &request.ring);
+    }
+    if let Some(existing) = map.keyspaces.iter().find(|it| it.name == *keyspace) {
+        return Ok(existing.ring);
+    }
+    // Clients of 0.6.0 send no name for `default`, and must work during an upgrade.
+    if !has_several(map) || map.active_version < formats::SAFE_DEFAULTS {
+        return Ok(DEFAULT);
+    }
+    let known: Vec<&str> = ids(map).map(|id| name(map, id)).collect();
+    Err(format!(
+        "the cluster has several rings ({}), so a new keyspace must name its own: pass the option \
+         `ring`, or call create_keyspace_in or CreateKeyspaceIn, or run `coracle keyspace create \
+         {keyspace} --ring RING`. Naming `default` takes a client of 0.7.0 or later",
+        known.join(", ")
+    ))
 }
 
 /// Checks the name of a new ring. The error is for the operator.

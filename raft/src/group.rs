@@ -106,6 +106,8 @@ pub struct Group {
     defers_election: AtomicBool,
     /// The last term in which this replica began a requested leadership transfer.
     transferred_term: Mutex<Option<u64>>,
+    /// The highest result of [`Group::fix_version`].
+    highest_fixed: Mutex<FixedVersion>,
     appends: AppendReceiver,
     toggle_lock: Mutex<()>,
     /// Serializes membership changes and reshapes.
@@ -177,6 +179,7 @@ impl Group {
             embargo,
             defers_election: AtomicBool::new(defers),
             transferred_term: Mutex::default(),
+            highest_fixed: Mutex::new(FixedVersion { version: 0, index: 0 }),
             appends,
             toggle_lock: Mutex::default(),
             change_lock: tokio::sync::Mutex::default(),
@@ -384,7 +387,19 @@ impl Group {
     /// call, but not every batch: see [`Group::choose_version`]. A non-leader forwards the request
     /// to the leader.
     pub async fn fix_version(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
-        self.reads.fix_version(version).await
+        let fixed = self.reads.fix_version(version).await?;
+        let mut highest = self.highest_fixed.lock();
+        if fixed.version > highest.version {
+            *highest = fixed;
+        }
+        Ok(fixed)
+    }
+
+    /// Returns a version at or below which no entry after `index` writes, or 0. Unlike the group
+    /// clock, it counts the versions that were fixed without an entry.
+    pub fn fixed_upto(&self, index: u64) -> u64 {
+        let highest = *self.highest_fixed.lock();
+        if highest.index <= index { highest.version } else { 0 }
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before

@@ -8,6 +8,7 @@ mod issuer;
 pub mod revoke;
 pub mod limit;
 pub mod usage;
+mod letters;
 pub mod erase;
 pub(crate) mod deletion;
 
@@ -29,7 +30,9 @@ struct ModeView {
 pub async fn run(command: Access, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
         Access::Grant { scope, to } => grant::grant(&scope, &to, global, output).await,
-        Access::Revoke { scope, from } => grant::revoke(&scope, &from, global, output).await,
+        Access::Revoke { scope, from, exact } => {
+            grant::revoke(&scope, &from, exact, global, output).await
+        }
         Access::Ls => grant::list(global, output).await,
         Access::Explain(explain) => grant::explain(explain, global, output).await,
         Access::Mode { mode: Some(mode) } => set_mode(mode, global, output).await,

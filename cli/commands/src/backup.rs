@@ -27,7 +27,7 @@ pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<()
             create::run(CreateBackup { name, no_wait, ..Default::default() }, global, output).await
         }
         Backup::Status { name } => status::run(name.as_deref(), global, output).await,
-        Backup::End { name } => status::end(&name, global, output).await,
+        Backup::End { name, yes } => status::end(&name, yes, global, output).await,
         Backup::Ls(args) => list::run(&args, output).await,
         Backup::Show(args) => show::run(&args, output).await,
         Backup::Verify { source, all } => verify::run(&source, all, output).await,

@@ -91,7 +91,11 @@ impl WrittenView {
 /// Runs `coracle put`.
 pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failure> {
     // Read before connecting, so that an unreadable value writes nothing.
-    let value = read_value(&put)?;
+    let text = put.value.as_deref();
+    let value = match read_value(text, put.is_literal, put.value_file.as_deref())? {
+        Some(value) => value,
+        None => decode(&put.addressing, "VALUE", text.unwrap_or_default())?,
+    };
     let kv = KvContext::new(global, &put.addressing, put.session.file.as_deref()).await?;
     let key = kv.bytes("KEY", &put.key)?;
     let mut call = kv.keyspace.put(key.clone(), value);
@@ -151,7 +155,7 @@ pub async fn increment(
     let operation = Operation::increment(key.clone(), increment.by);
     let operation = match increment.ttl {
         Some(ttl) => operation.ttl(ttl),
-        None if increment.keep_ttl => operation.keep_ttl(),
+        None if increment.no_ttl => operation.clear_ttl(),
         None => operation,
     };
     let operation = match (increment.min, increment.max) {
@@ -426,8 +430,13 @@ impl Rows<'_> {
     }
 }
 
-/// Reads the value of a `put` from the argument, a file or standard input.
-fn read_value(put: &Put) -> Result<Bytes, Failure> {
+/// Reads a value from the `file` of `--value-file`. Returns `None` if the argument `text` is the
+/// value. Other programs take `-` and `@FILE` for sources, so those are refused unless `is_literal`.
+pub(crate) fn read_value(
+    text: Option<&str>,
+    is_literal: bool,
+    file: Option<&Path>,
+) -> Result<Option<Bytes>, Failure> {
     let read = |name: &str, reader: &mut dyn Read| {
         let mut value = Vec::new();
         let mut reader = reader.take(VALUE_BYTES_MAX + 1);
@@ -436,22 +445,20 @@ fn read_value(put: &Put) -> Result<Bytes, Failure> {
             let limit = bytes(VALUE_BYTES_MAX);
             return Err(Failure::usage(format!("{name} exceeds {limit}: too large for a value")));
         }
-        Ok(Bytes::from(value))
+        Ok(Some(Bytes::from(value)))
     };
-    let value = put.value.as_deref().unwrap_or_default();
-    let named = if value == "-" { Some(value) } else { value.strip_prefix('@') };
-    let named = named.filter(|_| !put.is_literal).map(Path::new);
-    let Some(path) = put.value_file.as_deref().or(named) else {
-        return decode(&put.addressing, "VALUE", value);
-    };
-    if path == Path::new("-") && !value.starts_with('@') {
+    if !is_literal && text.is_some_and(|text| text == "-" || text.starts_with('@')) {
+        let what =
+            "nothing was written: a value that is - or starts with @ could mean a file or text";
+        let next = "add --literal to store the text; --value-file FILE reads a file, and \
+                    --value-file - standard input";
+        return Err(Failure::usage(what).next(next));
+    }
+    let Some(path) = file else { return Ok(None) };
+    if path == Path::new("-") {
         return read("standard input", &mut std::io::stdin().lock());
     }
-    let mut file = std::fs::File::open(path).map_err(|error| {
-        let next =
-            named.map(|_| "nothing was written: @ names a file; to store the text, add --literal");
-        Failure { next: next.map(str::to_owned), ..Failure::io("read", path, &error) }
-    })?;
+    let mut file = std::fs::File::open(path).map_err(|error| Failure::io("read", path, &error))?;
     read(&path.display().to_string(), &mut file)
 }
 

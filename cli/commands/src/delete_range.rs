@@ -71,24 +71,34 @@ struct Range {
     prefix: Bytes,
     start: Bytes,
     end: Option<Bytes>,
+    /// Whether it may reach an end of the keyspace.
+    may_be_open: bool,
 }
 
 /// Runs `coracle delete-range`.
 pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Result<(), Failure> {
     let bytes = |what, text: &str| decode(&delete.addressing, what, text);
-    let prefix = bytes("--prefix", &delete.prefix)?;
-    let start = bytes("--start", &delete.start)?;
+    let prefix = bytes("--prefix", delete.prefix.as_deref().unwrap_or_default())?;
+    let start = bytes("--start", delete.start.as_deref().unwrap_or_default())?;
     let end = delete.end.as_deref().map(|end| bytes("--end", end)).transpose()?;
+    // Without any range, the confirmation below shows what the caller means.
+    let has_range = delete.prefix.is_some() || delete.start.is_some() || end.is_some();
+    let may_be_open = delete.all || !has_range;
+    if !may_be_open && prefix.is_empty() && (start.is_empty() || end.is_none()) {
+        let what = "nothing was deleted: a range needs --prefix, or --start and --end, with values \
+                    that are not empty";
+        return Err(Failure::usage(what).next("to delete up to an end of the keyspace, add --all"));
+    }
     let target = resolve(global, &EnvVars::read())?;
     let name = keyspace_name(&target, delete.addressing.keyspace.as_deref());
     let is_everything = prefix.is_empty() && start.is_empty() && end.is_none();
     if is_everything && !delete.yes && !delete.dry_run {
         let what = format!("this deletes every key of keyspace {name}");
-        let next = "pass --yes, or specify a range with --prefix, --start or --end";
+        let next = "pass --yes, or specify a range with --prefix, or --start and --end";
         prompt::confirm_keyspace(&name, &what, next, output).await?;
     }
     let client = target.client(global).await?;
-    let range = Range { keyspace: client.keyspace(name), prefix, start, end };
+    let range = Range { keyspace: client.keyspace(name), prefix, start, end, may_be_open };
     if delete.dry_run {
         return range.count(output).await;
     }
@@ -104,8 +114,8 @@ pub(crate) async fn delete_prefix(
     state_file: Option<PathBuf>,
     output: &Output,
 ) -> Result<Summary, Failure> {
-    let range =
-        Range { keyspace: client.keyspace(keyspace), prefix, start: Bytes::new(), end: None };
+    let keyspace = client.keyspace(keyspace);
+    let range = Range { keyspace, prefix, start: Bytes::new(), end: None, may_be_open: false };
     delete_keys(client, &range, false, state_file, output).await
 }
 
@@ -170,7 +180,7 @@ impl Range {
             Some(end) => self.keyspace.delete_range(start..end.clone()),
             None => self.keyspace.delete_range(start..),
         };
-        let call = call.prefix(self.prefix.clone());
+        let call = if self.may_be_open { call.all() } else { call }.prefix(self.prefix.clone());
         if atomic {
             return Ok(call.atomic());
         }

@@ -11,7 +11,6 @@ use clap::{Arg, ArgMatches};
 use crate::args::{Global, command};
 use crate::context::{EnvVars, replaced_auth, replaced_cluster};
 use crate::failure::Failure;
-use crate::quote::printable;
 
 /// Arguments for which the empty string has a meaning, or a more helpful error elsewhere.
 const MAY_BE_EMPTY: &[&str] = &[
@@ -34,11 +33,18 @@ const TAKE_SETTINGS: &[&str] = &["server", "config", "doctor"];
 /// Commands for which no variable selects a cluster.
 const OFFLINE: &[&str] = &["server", "config", "demo", "version", "completion", "man"];
 
-/// Commands that destroy data in bulk in whichever cluster they reach.
-const DESTROY: &[&str] =
-    &["delete-range", "erase", "keyspace delete", "subscription rm", "recover", "standby promote"];
+/// Commands that destroy data in bulk, or end its protection, in whichever cluster they reach.
+const DESTROY: &[&str] = &[
+    "delete-range",
+    "erase",
+    "keyspace delete",
+    "subscription rm",
+    "recover",
+    "standby promote",
+    "backup end",
+];
 
-/// Further commands that change data or end its protection. They refuse an empty name.
+/// Further commands that change data. They refuse an empty name.
 const CHANGE: &[&str] = &[
     "put",
     "increment",
@@ -50,7 +56,6 @@ const CHANGE: &[&str] = &[
     "keyspace set",
     "keyspace close",
     "subscription seek",
-    "backup end",
 ];
 
 /// Checks a parsed command line, whose arguments are `words`. Returns warnings about what is
@@ -84,24 +89,9 @@ pub fn check(
         let mut separated = words.iter().skip_while(|word| *word != "--");
         if !separated.any(|word| word == value.as_str()) {
             warnings.extend(check_value(value)?);
-        } else if !inner.get_flag("is_literal") {
-            warnings.extend(source_note(value));
         }
     }
     Ok(warnings)
-}
-
-/// Says where a value after `--` comes from, unless it is text. Scripts for 0.5.0 may mean text.
-fn source_note(value: &str) -> Option<String> {
-    let source = match value.strip_prefix('@') {
-        Some(path) => format!("the file {}", printable(path)),
-        None if value == "-" => "standard input".to_owned(),
-        None => return None,
-    };
-    Some(format!(
-        "the value is read from {source}; --literal stores the text instead, and --value-file \
-         reads without this note"
-    ))
 }
 
 /// Warns of an empty variable that gives way to a context. A script that lost its value acts on its
@@ -271,19 +261,6 @@ mod tests {
         ] {
             assert_eq!(check_line(line), Ok(Vec::new()), "{line}");
         }
-    }
-
-    #[test]
-    fn a_source_after_the_separator_is_named() {
-        for (value, source) in [("-", "standard input"), ("@no-such-file", "the file no-such-file")]
-        {
-            for line in [format!("put -- a {value}"), format!("put a -- {value}")] {
-                assert!(check_line(&line).expect(&line)[0].contains(source), "{line}");
-            }
-            assert_eq!(check_line(&format!("put --literal -- a {value}")), Ok(Vec::new()));
-            assert_eq!(check_line(&format!("put a {value}")), Ok(Vec::new()));
-        }
-        assert_eq!(check_line("put --value-file - -- -a"), Ok(Vec::new()));
     }
 
     #[test]

@@ -243,10 +243,12 @@ fn an_export_offers_only_the_formats_that_it_writes() {
 #[test]
 fn values_that_cannot_be_read_write_nothing() {
     let home = home();
-    let missing = run(&home, &["put", "a", "@/no/such/file"], 1);
+    let missing = run(&home, &["put", "a", "--value-file", "/no/such/file"], 1);
     assert!(text(&missing.stderr).contains("/no/such/file"));
-    assert!(text(&missing.stderr).contains("nothing was written: @ names a file"));
-    let mut child = coracle(home.path(), &["put", "a", "-"])
+    for value in ["@/no/such/file", "-"] {
+        assert!(text(&run(&home, &["put", "a", value], 2).stderr).contains("add --literal"));
+    }
+    let mut child = coracle(home.path(), &["put", "a", "--value-file", "-"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

@@ -201,7 +201,8 @@ fn open_delete(
     DeleteRange { range, mode, step_keys, resume_token }: DeleteRange,
     timeout: Option<Duration>,
 ) -> OpenDelete {
-    let mut delete = keyspace.delete_range(&range).prefix(range.prefix).resume(resume_token);
+    // Each package has refused an open range that its caller did not ask for, in its own words.
+    let mut delete = keyspace.delete_range(&range).all().prefix(range.prefix).resume(resume_token);
     delete = set(delete, step_keys, range::DeleteRange::step_keys);
     delete = set(delete, timeout, range::DeleteRange::timeout);
     delete = if mode == DeleteMode::Atomic { delete.atomic() } else { delete };

@@ -234,7 +234,7 @@ mod tests {
         // The second client follows one that never had a map.
         for _ in 0..2 {
             let (client, brief) = (&worker.open().unwrap().client, Duration::from_millis(200));
-            client.delete_range(..).timeout(brief).await.unwrap_err();
+            client.delete_range(..).all().timeout(brief).await.unwrap_err();
             client.put("k", "stray").timeout(brief).await.unwrap_err();
             worker.close_idle_client();
         }

@@ -1742,7 +1742,8 @@ type CreateKeyspaceRequest struct {
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// See Keyspace.change_log_off. Needs active version 3.
 	ChangeLogOff bool `protobuf:"varint,6,opt,name=change_log_off,json=changeLogOff,proto3" json:"change_log_off,omitempty"`
-	// The name of the ring that will hold its keys; empty means `default`.
+	// The name of the ring that will hold its keys. With several rings, it may be empty only if the
+	// keyspace exists.
 	Ring          string `protobuf:"bytes,7,opt,name=ring,proto3" json:"ring,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -41,7 +41,8 @@ type KvServiceClient interface {
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
 	// Reads many keys of one keyspace and returns them in request order. The response holds up to 4
 	// MiB of values, which exceeds the default gRPC limit: raise your receive limit to 5 MiB or
-	// request fewer keys. A linearizable request reads the keys of one entity from one state.
+	// request fewer keys. A linearizable request reads all keys at one version. Session, bounded and
+	// any-staleness reads take each shard as they find it.
 	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error)
 	// Writes one key.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
@@ -59,6 +60,8 @@ type KvServiceClient interface {
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Deletes a range: atomically within one entity, up to DELETE_RANGE_KEYS_MAX keys, or in steps
 	// across all shards, with a progress report after each round.
+	//
+	// Stepwise mode needs the roles write and scan, because its tokens hold names of keys.
 	//
 	// In stepwise mode, a call without a token deletes nothing. It fixes a version on all shards,
 	// returns one response with a token, and ends. Calls with that token delete keys up to that
@@ -248,7 +251,8 @@ type KvServiceServer interface {
 	Get(context.Context, *GetRequest) (*GetResponse, error)
 	// Reads many keys of one keyspace and returns them in request order. The response holds up to 4
 	// MiB of values, which exceeds the default gRPC limit: raise your receive limit to 5 MiB or
-	// request fewer keys. A linearizable request reads the keys of one entity from one state.
+	// request fewer keys. A linearizable request reads all keys at one version. Session, bounded and
+	// any-staleness reads take each shard as they find it.
 	BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error)
 	// Writes one key.
 	Put(context.Context, *PutRequest) (*PutResponse, error)
@@ -266,6 +270,8 @@ type KvServiceServer interface {
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Deletes a range: atomically within one entity, up to DELETE_RANGE_KEYS_MAX keys, or in steps
 	// across all shards, with a progress report after each round.
+	//
+	// Stepwise mode needs the roles write and scan, because its tokens hold names of keys.
 	//
 	// In stepwise mode, a call without a token deletes nothing. It fixes a version on all shards,
 	// returns one response with a token, and ends. Calls with that token delete keys up to that

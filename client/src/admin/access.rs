@@ -60,9 +60,15 @@ impl Access {
         self.change(Change::Grant(wire_grants(grants))).await
     }
 
-    /// Removes exactly these grants atomically. Warnings name others that allow the same.
+    /// Removes these grants atomically, with those of the same principal and role within their keys.
+    /// Then fails with a conflict if another grant still gives such a role on any of the keys.
     pub async fn revoke(&self, grants: &[Grant]) -> Result<PolicyChanged, Error> {
         self.change(Change::Revoke(wire_grants(grants))).await
+    }
+
+    /// Removes exactly these grants atomically, whatever others allow.
+    pub async fn revoke_exactly(&self, grants: &[Grant]) -> Result<PolicyChanged, Error> {
+        self.change(Change::RevokeExactly(wire_grants(grants))).await
     }
 
     /// Sets how grants are applied.

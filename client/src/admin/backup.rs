@@ -50,6 +50,9 @@ pub struct BackupSettings {
     pub continuous: bool,
     /// The name of the ring whose keyspaces it copies; empty means `default`.
     pub ring: String,
+    /// Whether an encrypted cluster may begin the backup without a key, which it otherwise refuses.
+    /// The cluster does not record this, because a plain backup that exists goes on.
+    pub accept_plain: bool,
 }
 
 /// How far the deltas of a continuous backup reach.
@@ -216,6 +219,7 @@ impl BackupAdmin {
             // From the client's generator, which a simulation seeds.
             request: self.admin.driver.watcher.random_bits().max(1),
             sets_continuous: true,
+            accept_plain: settings.accept_plain,
         };
         let response = self.on_all_nodes(Effect::IdempotentChange, |node: Arc<Pipeline>| {
             let request = request.clone();
@@ -372,6 +376,7 @@ impl BackupSettings {
             without: settings.without,
             continuous: settings.continuous,
             ring: settings.ring,
+            accept_plain: false,
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{limits, v1};
 
@@ -16,7 +15,7 @@ impl Admin {
         &self,
         new: NewKeyspace,
     ) -> Result<KeyspaceState, Error> {
-        self.create_keyspace_in(DEFAULT_RING, new, false).await
+        self.create_keyspace_in("", new, false).await
     }
 
     /// Like [`Admin::create_keyspace`], in a ring, and with the change log on or off. A keyspace

@@ -56,11 +56,11 @@ impl Operation {
         Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
     }
 
-    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL, unless
-    /// [`Operation::keep_ttl`] or [`Operation::ttl`] follows.
+    /// Adds to a decimal counter; an absent key counts as 0. The key keeps its TTL, unless
+    /// [`Operation::clear_ttl`] follows.
     pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
-        let increment = v1::IncrementOperation { by };
-        Operation::of(key, v1::operation::Kind::Increment(increment))
+        let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
+        Operation::of(key, v1::operation::Kind::IncrementKeepTtl(increment))
     }
 
     /// Checks a condition without writing.
@@ -109,9 +109,19 @@ impl Operation {
         operation
     }
 
+    /// Makes an increment without bounds remove its key's TTL. Other operations ignore it.
+    pub fn clear_ttl(mut self) -> Operation {
+        if let Some(v1::operation::Kind::IncrementKeepTtl(increment)) = &self.wire.kind {
+            let increment = v1::IncrementOperation { by: increment.by };
+            self.wire.kind = Some(v1::operation::Kind::IncrementClearTtl(increment));
+        }
+        self
+    }
+
     /// See [`Increment::keep_ttl`](super::Increment::keep_ttl). Other operations ignore it.
     pub fn keep_ttl(mut self) -> Operation {
-        if let Some(v1::operation::Kind::Increment(v1::IncrementOperation { by })) = self.wire.kind
+        if let Some(v1::operation::Kind::IncrementClearTtl(v1::IncrementOperation { by })) =
+            self.wire.kind
         {
             let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
             self.wire.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));

@@ -251,7 +251,7 @@ impl Model {
             false => limits::HISTORY_DEFAULT.as_millis() as u64,
         };
         let ring =
-            rings::find(&self.wire, &request.ring).map_err(|why| Fault::invalid("ring", why))?;
+            rings::requested(&self.wire, request).map_err(|why| Fault::invalid("ring", why))?;
         if let Some(existing) = self.map.keyspace(&request.name) {
             let same = existing.rule == rule
                 && existing.ring.0 == ring

@@ -6,6 +6,7 @@ use coracle_proto::limits;
 use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::token::{Need, SessionToken};
 use coracle_proto::v1;
+use coracle_proto::v1::Consistency::{Linearizable, Unspecified};
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::Instant;
 
@@ -80,7 +81,28 @@ impl Model {
             limits::check_batch_get_answer(bytes)?;
             items.push(v1::BatchGetItem { entry, served: Some(served) });
         }
-        Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
+        let read = batch.read.clone().unwrap_or_default();
+        let is_newest = matches!(read.consistency(), Unspecified | Linearizable)
+            && (read.at_version, read.unchanged_since) == (0, 0);
+        let versions = is_newest.then(|| self.fix_span(batch)).transpose()?;
+        Ok(Answer::BatchGet(v1::BatchGetResponse { items, versions }))
+    }
+
+    /// Fixes the newest version on the keys' shards. Returns the versions at which the keys are as
+    /// they are now.
+    fn fix_span(&mut self, batch: &v1::BatchGetRequest) -> Result<v1::VersionSpan, Fault> {
+        let locations = batch.keys.iter().map(|key| self.locate(&batch.keyspace, key, None));
+        let locations = locations.collect::<Result<Vec<_>, _>>()?;
+        let clocks = locations.iter().map(|location| self.groups[&location.shard].clock);
+        let (mut first, last) = (0, clocks.fold(self.now_version(), u64::max));
+        for (key, location) in batch.keys.iter().zip(locations) {
+            if let Some(stored) = self.lookup(location.keyspace, key, u64::MAX) {
+                let expired_at = if stored.expires_at <= last { stored.expires_at } else { 0 };
+                first = first.max(stored.version).max(expired_at);
+            }
+            self.groups.get_mut(&location.shard).expect("the shard exists").clock = last;
+        }
+        Ok(v1::VersionSpan { first, last })
     }
 
     fn read_key(

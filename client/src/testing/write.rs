@@ -229,8 +229,11 @@ impl Model {
 }
 
 fn is_increment(operation: &v1::Operation) -> bool {
-    use Kind::{Increment, IncrementKeepTtl, IncrementWithin};
-    matches!(operation.kind, Some(Increment(_) | IncrementKeepTtl(_) | IncrementWithin(_)))
+    use Kind::{Increment, IncrementClearTtl, IncrementKeepTtl, IncrementWithin};
+    matches!(
+        operation.kind,
+        Some(Increment(_) | IncrementClearTtl(_) | IncrementKeepTtl(_) | IncrementWithin(_))
+    )
 }
 
 /// Returns what an operation that writes makes of a key, or `None` if it fails like a condition.
@@ -249,7 +252,8 @@ fn changed(
         Kind::Touch(_) if value.is_none() => return Ok(None),
         Kind::Touch(touch) => return stored(value, expiry(version, touch.ttl_ms)),
         Kind::Delete(_) => return stored(None, 0),
-        Kind::Increment(it) => (it.by, 0, None, None),
+        Kind::Increment(it) => (it.by, kept(0), None, None),
+        Kind::IncrementClearTtl(it) => (it.by, 0, None, None),
         Kind::IncrementKeepTtl(it) => (it.by, kept(it.ttl_ms), None, None),
         Kind::IncrementWithin(it) => (it.by, kept(it.ttl_ms), it.min, it.max),
         Kind::Check(_) | Kind::Get(_) => unreachable!("these write nothing"),

@@ -116,9 +116,9 @@ impl Footprint {
         let place = (keyspace, key);
         match kind {
             Some(Kind::Check(_)) => {}
-            Some(Kind::Touch(_) | Kind::PutKeepTtl(_) | Kind::Get(_)) | None => {
-                let message = "a transaction applies only put, delete, increment, check and push";
-                return Err(Error::invalid(format!("{message}: use its own get, then put")));
+            Some(Kind::Get(_)) | None => {
+                let message = "the commit of a transaction returns no entries: use its own get";
+                return Err(Error::invalid(message));
             }
             Some(write) => {
                 self.first_write.get_or_insert_with(|| place.clone());
@@ -218,8 +218,10 @@ impl Footprint {
             let writes = self.writes.get(place).into_iter().flat_map(KeyWrites::kinds);
             let mut writes = writes.peekable();
             if self.reads.contains_key(place) {
-                // One result could not tell a failed bound from a changed read.
-                let first = writes.next_if(|write| !matches!(write, Kind::IncrementWithin(_)));
+                // One result could not tell a failed bound or touch from a changed read.
+                let may_fail =
+                    |write: &Kind| matches!(write, Kind::IncrementWithin(_) | Kind::Touch(_));
+                let first = writes.next_if(|write| !may_fail(write));
                 steps.push((place, first, true));
             }
             steps.extend(writes.map(|write| (place, Some(write), false)));

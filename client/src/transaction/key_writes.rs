@@ -5,14 +5,15 @@ use coracle_proto::v1::operation::Kind;
 
 use crate::answer::{Entry, Version};
 
-/// Puts, deletes and increments, in the caller's order.
+/// Puts, deletes, touches and increments, in the caller's order.
 #[derive(Clone, Default)]
 pub(super) struct KeyWrites(Vec<Kind>);
 
 impl KeyWrites {
-    /// Adds a write. An increment stays even if a put follows, because it may fail the commit.
+    /// Adds a write. An increment or a touch stays even if a put follows, because it may fail the
+    /// commit. A put that keeps the TTL depends on the write before it.
     pub(super) fn push(&mut self, write: Kind) {
-        if replaces(&write) && self.0.last().is_some_and(replaces) {
+        if matches!(write, Kind::Put(_) | Kind::Delete(_)) && self.0.last().is_some_and(replaces) {
             self.0.pop();
         }
         self.0.push(write);
@@ -32,8 +33,9 @@ impl KeyWrites {
     pub(super) fn applied_to(&self, stored: Option<Bytes>) -> Option<Entry> {
         let value = self.0.iter().fold(stored, |value, write| {
             let by = match write {
-                Kind::Put(put) => return Some(put.value.clone()),
-                Kind::Increment(increment) => increment.by,
+                Kind::Put(put) | Kind::PutKeepTtl(put) => return Some(put.value.clone()),
+                Kind::Touch(_) => return value,
+                Kind::IncrementClearTtl(increment) => increment.by,
                 Kind::IncrementKeepTtl(increment) => increment.by,
                 Kind::IncrementWithin(increment) => increment.by,
                 _ => return None,
@@ -45,7 +47,7 @@ impl KeyWrites {
 }
 
 fn replaces(write: &Kind) -> bool {
-    matches!(write, Kind::Put(_) | Kind::Delete(_))
+    matches!(write, Kind::Put(_) | Kind::PutKeepTtl(_) | Kind::Delete(_))
 }
 
 fn sum(counter: &[u8], by: i64) -> Option<Bytes> {

@@ -50,7 +50,7 @@ impl Reader {
         let numbered: Vec<(usize, Bytes)> = keys.iter().cloned().enumerate().collect();
         match batch_get(self.context_in(keyspace), &numbered, None).await {
             Err(error) if error.kind() == ErrorKind::TooLarge => Ok(None),
-            result => result.map(Some),
+            result => result.map(|(entries, _)| Some(entries)),
         }
     }
 

@@ -83,8 +83,7 @@ impl Transaction {
     /// Adds to a counter when the run commits, without reading it, so that other writers of the
     /// key cause no further run. A later get or scan shows the sum, and does read the key.
     ///
-    /// Like [`Operation::increment`], it clears the key's TTL. For a TTL or bounds, use
-    /// [`Transaction::apply`].
+    /// The key keeps its TTL. For a new counter's TTL or for bounds, use [`Transaction::apply`].
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<(), Error> {
         self.apply(Operation::increment(key, by))
     }
@@ -104,12 +103,12 @@ impl Transaction {
         self.apply(Operation::push_after(queue, body, delay))
     }
 
-    /// Adds a put, a delete, an increment, a push or a check, such as a lock's
-    /// [guard](crate::Lock::guard), to the commit.
+    /// Adds any operation of a batch to the commit, such as a lock's [guard](crate::Lock::guard).
+    /// Only [`Operation::get`] is refused.
     ///
     /// As in a batch, a condition is judged at the commit, against the state before all of the
-    /// run's writes. If it is false, or a sum is then out of bounds, the transaction fails with
-    /// [`ConditionFailed`](crate::ErrorKind::ConditionFailed).
+    /// run's writes. If it is false, a sum is then out of bounds, or a touched key is absent, the
+    /// transaction fails with [`ConditionFailed`](crate::ErrorKind::ConditionFailed).
     pub fn apply(&self, operation: Operation) -> Result<(), Error> {
         let keyspace = operation.keyspace.as_deref().map_or(self.keyspace.clone(), spelled_out);
         self.update(|footprint| {

@@ -51,7 +51,7 @@ async fn reads_scans_and_deletes_go_to_nodes_of_the_clients_own_cluster() {
         assert_eq!(&found[0].value[..], b"ours");
     }
     for _ in 0..10 {
-        kv.delete_range(..).await.expect("a delete-range");
+        kv.delete_range(..).all().await.expect("a delete-range");
     }
     assert_eq!(moved.second.take_requests(), [], "no request reached the other cluster");
     let there = moved.second.client().await.get("a").await.expect("a get");
@@ -86,7 +86,7 @@ async fn seeds_of_unrelated_clusters_are_refused_until_one_is_gone() {
         let kv = builder.seed(seed).connect_lazy().expect("a client");
         let (put, deleted, scanned, admin) = tokio::join!(
             async { kv.put("a", "1").await.map(drop) },
-            async { kv.delete_range(..).await.map(drop) },
+            async { kv.delete_range(..).all().await.map(drop) },
             async { kv.scan(..).stream().try_next().await.map(drop) },
             async { kv.admin().map().await.map(drop) },
         );

@@ -356,7 +356,7 @@ async fn maximum_timeouts_do_not_overflow() {
     kv.get("a").timeout(for_ever).await.expect("a get");
     let mut found = kv.scan(..).timeout(for_ever).stream();
     assert!(found.try_next().await.expect("a scan").is_some());
-    let deleted = kv.delete_range(..).timeout(for_ever).await.expect("a delete-range");
+    let deleted = kv.delete_range(..).all().timeout(for_ever).await.expect("a delete-range");
     assert_eq!(deleted.deleted, 1);
 }
 

@@ -21,13 +21,13 @@ async fn ttl_counts_from_the_first_increment() {
     fake.advance(MINUTE / 2);
     fake.lose_answers(1);
     assert_eq!(count().await, 2);
-    assert_eq!(kv.increment("n", 1).keep_ttl().await.expect("an increment").value, 3);
+    assert_eq!(kv.increment("n", 1).await.expect("an increment").value, 3);
     assert_eq!(expiry(&kv).await, Some(first));
     fake.advance(MINUTE / 2);
     assert_eq!(count().await, 1);
     assert!(expiry(&kv).await >= Some(first + 60_000));
 
-    kv.put("n", "2").await.expect("a put");
+    kv.increment("n", 1).clear_ttl().await.expect("an increment");
     assert_eq!((count().await, expiry(&kv).await), (3, None));
 }
 

@@ -51,6 +51,18 @@ async fn numbers(kv: &Keyspace) -> Vec<u32> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_open_range_is_deleted_only_with_all() {
+    let (cluster, kv) = filled(2, 30).await;
+    let calls = [kv.delete_range("k20"..), kv.delete_range(.."k20"), kv.delete_range("".."k20")];
+    for call in calls.into_iter().chain([kv.delete_range(..).prefix("")]) {
+        let error = call.await.expect_err("the range is open");
+        assert!(error.kind() == ErrorKind::InvalidArgument && error.to_string().contains(".all()"));
+    }
+    assert_eq!(kv.delete_range("k20"..).all().await.expect("a delete-range").deleted, 10);
+    assert_eq!(left(&cluster).await, (0..20).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_range_is_deleted_in_steps_and_nothing_beyond_it() {
     for shards in [1, 4] {
         let (cluster, kv) = filled(shards, 30).await;
@@ -65,7 +77,7 @@ async fn a_range_is_deleted_in_steps_and_nothing_beyond_it() {
         assert_eq!(left(&cluster).await, (0..5).chain(10..30).collect::<Vec<_>>());
         let done = kv.delete_range("k2"..).prefix("k2").await.expect("a delete-range");
         assert_eq!(done.deleted, 10);
-        assert_eq!(kv.delete_range(..).await.expect("a delete-range").deleted, 15);
+        assert_eq!(kv.delete_range(..).all().await.expect("a delete-range").deleted, 15);
         assert!(left(&cluster).await.is_empty());
     }
 }
@@ -99,7 +111,7 @@ async fn broken_delete_range_resumes() {
         cluster.script(node, acts);
     }
     let started = Instant::now();
-    let mut stream = kv.delete_range(..).stream();
+    let mut stream = kv.delete_range(..).all().stream();
     let mut reported = Vec::new();
     let mut before = 0;
     while let Some(progress) = stream.try_next().await.expect("the stream resumes") {
@@ -144,7 +156,7 @@ async fn lost_progress_is_retried_and_undercounted() {
     let (cluster, kv) = filled(4, 12).await;
     // First lose responses that fix the version, then responses of steps.
     cluster.lose_answers(2);
-    let mut stream = kv.delete_range(..).stream();
+    let mut stream = kv.delete_range(..).all().stream();
     let mut last = stream.try_next().await.expect("the third is answered").expect("a progress");
     assert_eq!((cluster.counts().lost_answers, last.deleted), (2, 0));
     assert!(!stream.may_be_more(), "fixing the version deletes nothing");
@@ -162,7 +174,7 @@ async fn lost_progress_is_retried_and_undercounted() {
 #[tokio::test(start_paused = true)]
 async fn another_client_resumes_with_the_token() {
     let (cluster, kv) = filled(1, 10).await;
-    let mut stream = kv.delete_range(..).stream();
+    let mut stream = kv.delete_range(..).all().stream();
     let first = stream.try_next().await.expect("a progress").expect("not the end");
     assert_eq!((first.deleted, first.done), (0, false));
     // Otherwise the node keeps deleting until it notices that the reader is gone.
@@ -175,7 +187,7 @@ async fn another_client_resumes_with_the_token() {
     assert_eq!(before, (2..10).collect::<Vec<_>>());
     other.put("k00", "newer").await.expect("a put");
     let token = first.resume_token;
-    let rest = other.delete_range(..).resume(token.clone()).await.expect("the rest");
+    let rest = other.delete_range(..).all().resume(token.clone()).await.expect("the rest");
     assert_eq!((rest.deleted, left(&cluster).await), (before.len() as u64, vec![0]));
     let error = other.delete_range("k".."l").resume(token).await.expect_err("wrong range");
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
@@ -186,13 +198,13 @@ async fn error_reports_whether_keys_may_be_deleted() {
     let refused = |error: Error| (error.kind(), error.outcome());
     let (cluster, kv) = filled(4, 6).await;
     NODES.into_iter().for_each(|node| cluster.script(node, [refuse("CROSS_ENTITY")]));
-    let error = kv.delete_range(..).await.expect_err("refused");
+    let error = kv.delete_range(..).all().await.expect_err("refused");
     assert_eq!(refused(error), (ErrorKind::CrossEntity, Outcome::NotApplied));
     // Lost responses that only fix the version leave the outcome known.
     let (cluster, kv) = filled(4, 6).await;
     let acts = [Act::LoseAnswer, refuse("NOT_ALLOWED")];
     NODES.into_iter().for_each(|node| cluster.script(node, acts.clone()));
-    let error = kv.delete_range(..).await.expect_err("refused");
+    let error = kv.delete_range(..).all().await.expect_err("refused");
     assert_eq!(cluster.counts().lost_answers, 3);
     assert_eq!(refused(error), (ErrorKind::NotAllowed, Outcome::NotApplied));
     // After a step has deleted keys, an error from any node leaves the outcome unknown.
@@ -205,7 +217,7 @@ async fn error_reports_whether_keys_may_be_deleted() {
     };
     for acts in later(1) {
         let (cluster, kv) = filled(1, 6).await;
-        let mut stream = kv.delete_range(..).stream();
+        let mut stream = kv.delete_range(..).all().stream();
         assert_eq!(
             stream.try_next().await.expect("a progress").map(|reported| reported.deleted),
             Some(0)

@@ -1,9 +1,10 @@
-//! Tests that a linearizable get, whose first attempt bypasses the retry loop, ends like any call.
+//! Tests that a linearizable get, whose first attempt bypasses the retry loop, ends like any call,
+//! and that several keys are read at one version.
 
 use std::time::Duration;
 
 use coracle_client::testing::{Act, FakeCluster};
-use coracle_client::{Client, ErrorKind};
+use coracle_client::{Client, ErrorKind, Operation};
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{N1, N2, elect, refuse, start};
@@ -89,4 +90,25 @@ async fn the_future_of_a_get_is_small() {
     let (_cluster, kv) = with_key().await;
     let bytes = size_of_val(&*kv.get("a").into_future());
     assert!(bytes <= 1_024, "{bytes}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_multi_get_shows_no_half_of_a_batch_between_its_parts() {
+    let cluster = start(3, 2);
+    let (kv, writer) = (cluster.client().await, cluster.client().await);
+    let mut others = (0..).map(|n| format!("b{n}"));
+    let shard_of = |key: &str| kv.keyspace("default").shard_of(key);
+    let other = others.find(|key| shard_of(key) != shard_of("a")).expect("a second shard");
+    let keys = ["a".to_owned(), other];
+    let write = |value| writer.batch(keys.clone().map(|key| Operation::put(key, value)));
+    assert!(write("old").await.expect("a batch").applied.is_some());
+    cluster.script(N1, [Act::Serve, Act::Delay(30 * MS)]);
+    let meanwhile = async {
+        sleep(10 * MS).await;
+        write("new").await
+    };
+    let (found, written) = tokio::join!(kv.multi_get(keys.clone()).into_future(), meanwhile);
+    assert!(written.expect("a batch").applied.is_some());
+    let values: Vec<_> = found.expect("a read").into_iter().flatten().map(|it| it.value).collect();
+    assert_eq!(values, ["new", "new"]);
 }

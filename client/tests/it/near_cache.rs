@@ -103,7 +103,7 @@ async fn a_cached_read_includes_what_the_client_has_written_or_read() {
             "put" => kv.put("a", "new").await.map(drop),
             "batch" => kv.batch([Operation::put("a", "new")]).await.map(drop),
             "delete" => kv.delete("a").await.map(drop),
-            "range" => kv.delete_range(..).await.map(drop),
+            "range" => kv.delete_range(..).all().await.map(drop),
             "atomic" => kv.delete_range("a".."a\0").atomic().await.map(drop),
             "get" => kv.get("a").await.map(drop),
             "multi_get" => kv.multi_get(["b", "a"]).await.map(drop),

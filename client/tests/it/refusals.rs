@@ -71,7 +71,7 @@ async fn delete_range_continues_elsewhere_after_a_refusal_in_midstream() {
     let cluster = start(3);
     let kv = cluster.client().await;
     try_join_all((0..6).map(|key| kv.put(key.to_string(), "v").into_future())).await.unwrap();
-    let mut progress = kv.delete_range(..).step_keys(1).stream();
+    let mut progress = kv.delete_range(..).all().step_keys(1).stream();
     progress.try_next().await.unwrap().expect("the report that fixes the version");
     for node in cluster.nodes() {
         cluster.script(node, [Act::RefuseAfterPages(1, Refusal::new("UNAUTHENTICATED"))]);

@@ -151,15 +151,30 @@ async fn a_scan_of_several_entities_fails_at_once_even_if_the_error_is_ignored()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_touch_is_refused_and_nothing_is_written() {
+async fn a_run_keeps_and_changes_ttls() {
     let (_fake, shop) = setup().await;
-    let ended = shop.transact(|tx| async move {
-        tx.put("7/a", "x")?;
-        tx.apply(Operation::touch("7/count", None))
-    });
-    let error = ended.await.unwrap_err();
-    assert!(error.to_string().contains("use its own get, then put"), "{error}");
-    assert_eq!(shop.get("7/a").await.unwrap(), None);
+    shop.put("7/count", "1").ttl(Duration::from_secs(60)).await.unwrap();
+    let expiry = async || shop.get("7/count").await.unwrap().unwrap().expires_at_ms;
+    let apply = async |operation: Operation| {
+        let run = shop.transact(|tx| {
+            let operation = operation.clone();
+            async move {
+                tx.get("7/count").await?;
+                tx.apply(operation)?;
+                Ok::<_, Error>(tx.get("7/count").await?.map(|entry| number(&entry.value)))
+            }
+        });
+        run.await
+    };
+    let first = expiry().await;
+    assert_eq!(apply(Operation::put_keep_ttl("7/count", "5")).await.unwrap(), Some(5));
+    assert_eq!(apply(Operation::increment("7/count", 1)).await.unwrap(), Some(6));
+    assert_eq!(expiry().await, first);
+    assert_eq!(apply(Operation::touch("7/count", None)).await.unwrap(), Some(6));
+    assert_eq!(expiry().await, None);
+    shop.delete("7/count").await.unwrap();
+    let error = apply(Operation::touch("7/count", None)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConditionFailed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,7 +350,7 @@ async fn a_run_without_writes_stands_only_if_nothing_has_changed_since_its_versi
     assert!(other.batch(everywhere("x")).await.unwrap().applied.is_some());
     assert_eq!(tx.keyspace("default").get("a").await.unwrap(), None);
     // All that the run has read is absent again.
-    other.keyspace("shop").delete_range(..).await.unwrap();
+    other.keyspace("shop").delete_range(..).all().await.unwrap();
     other.delete("a").await.unwrap();
     assert_eq!(transact.finish(Ending::Abort).await.unwrap(), Finished::Again);
 
@@ -353,7 +368,7 @@ async fn a_scan_shows_own_writes_and_depends_only_on_the_part_that_it_read() {
     let cases =
         [(false, "7/a", true), (false, "7/dd", false), (true, "7/f", true), (true, "7/dd", false)];
     for (reverse, rival, conflicts) in cases {
-        shop.delete_range(..).await.unwrap();
+        shop.delete_range(..).all().await.unwrap();
         let stored = ["7/b", "7/d", "7/e", "7/g"].map(|key| Operation::put(key, ""));
         assert!(shop.batch(stored).await.unwrap().applied.is_some());
         let mut transact = shop.transaction();
@@ -413,7 +428,9 @@ async fn reads_outlast_an_outage_within_the_transactions_timeout() {
 #[tokio::test(start_paused = true)]
 async fn a_queue_is_the_home_and_results_keep_the_callers_order() {
     let (fake, shop) = setup().await;
-    fake.create_keyspace("queues", EntityRule::Delimiter(b'/'));
+    shop.queue("mails").create().await.unwrap();
+    shop.queue("mails").push("7").await.unwrap();
+    fake.take_requests();
     let order = || {
         shop.batch([
             Operation::increment("7/count", 1),

@@ -223,6 +223,7 @@ fn emptiest_zone(map: &ClusterMap) -> String {
 async fn back_up(admin: &Admin, bucket: &str) -> Result<(), String> {
     let (backups, mut settings) = (admin.backups(), BackupSettings::new(NAME, bucket));
     settings.ring = ring::other().unwrap_or_default().to_owned();
+    settings.accept_plain = true;
     eventually(async || backups.create(&settings).await.map_err(text)).await?;
     eventually(async || {
         let all = backups.list().await.map_err(text)?;

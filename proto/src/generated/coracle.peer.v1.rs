@@ -482,6 +482,9 @@ pub struct BucketChecked {
     /// Id of the key with which the receiver encrypts; empty if it has none.
     #[prost(string, tag = "1")]
     pub key_id: ::prost::alloc::string::String,
+    /// Whether it has none although its data directory is encrypted. Releases before 0.7.0 never set it.
+    #[prost(bool, tag = "2")]
+    pub lacks_key: bool,
 }
 /// Every upload that the receiver should have. It starts new ones, and ends those that are not
 /// listed and deletes their checkpoints.

@@ -269,7 +269,7 @@ fn the_largest_read_fits_into_a_message() {
         entry: entry(BATCH_GET_BYTES_MAX / BATCH_GET_KEYS_MAX),
         served: served(),
     };
-    let got = v1::BatchGetResponse { items: vec![item; BATCH_GET_KEYS_MAX] };
+    let got = v1::BatchGetResponse { items: vec![item; BATCH_GET_KEYS_MAX], versions: None };
     assert_request_fits("batch get", v1::pipeline_request::Operation::BatchGet(get));
     assert_response_fits("batch get response", v1::pipeline_response::Result::BatchGet(got));
 

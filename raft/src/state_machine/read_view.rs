@@ -61,7 +61,7 @@ impl ReadView {
     }
 
     /// Returns the GC threshold that compaction may have used so far. It can exceed the view's.
-    pub(crate) fn compacted_threshold(&self, keyspace: u32) -> u64 {
+    pub fn compacted_threshold(&self, keyspace: u32) -> u64 {
         self.filter.state().threshold(keyspace)
     }
 

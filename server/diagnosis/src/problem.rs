@@ -144,6 +144,8 @@ problems! {
         "The controller cannot fetch a JWT issuer's keys, and keeps the previous ones."
     Insecure "insecure" Warning 30
         "Others can pose as a node, in plain text or with a certificate from a client CA."
+    GrantsIgnored "grants_ignored" Warning 30
+        "The nodes require TLS, but the access mode lets every credential use all data."
     NotEncrypted "not_encrypted" Warning 30
         "The cluster encrypts data at rest, but not a node's directory or its backups."
     KeyBesideData "key_beside_data" Warning 30
@@ -191,11 +193,16 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, data to delete or a backup to create, which
-    /// says nothing against a restart.
+    /// Returns whether an application has work waiting, data to delete, or a backup or grants to
+    /// create, which says nothing against a restart.
     pub fn is_backlog(self) -> bool {
-        use Problem::{QueueLate, QuotaExceeded, RingWithoutBackup, SubscriptionStalled};
-        matches!(self, QueueLate | SubscriptionStalled | QuotaExceeded | RingWithoutBackup)
+        use Problem::{
+            GrantsIgnored, QueueLate, QuotaExceeded, RingWithoutBackup, SubscriptionStalled,
+        };
+        matches!(
+            self,
+            QueueLate | SubscriptionStalled | QuotaExceeded | RingWithoutBackup | GrantsIgnored
+        )
     }
 
     /// Returns the problem with this name; `None` if this version does not know it.

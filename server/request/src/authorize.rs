@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, KeyspaceId, split_fence};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -99,8 +99,7 @@ impl Router {
         bytes: u64,
     ) -> Result<(), Fault> {
         let grows = grows(operation, self.has_consumers(keyspace_name(operation).unwrap_or("")));
-        let charged = charge_as(rights, operation, (keyspace, bytes), grows);
-        charged.map_err(|fault| self.name_holders(fault, KeyspaceId(keyspace)))
+        charge_as(rights, operation, (keyspace, bytes), grows)
     }
 
     /// Waits for the caller's turn, if the node is overloaded. The request has no permit yet, so
@@ -148,6 +147,39 @@ fn check_count(operation: &Operation) -> Result<(), limits::LimitError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Refuses a client's write without a request id, if its repetition by a library or a proxy would
+/// change more, or report another result.
+pub(crate) fn check_repeatable(operation: &Operation) -> Result<(), Fault> {
+    use v1::operation::Kind::{Delete, Put, PutKeepTtl, Touch};
+    use v1::queue_request::Kind::Take;
+    let is_plain = |part: &v1::Operation| {
+        // A missing kind has an error of its own.
+        let sets = matches!(part.kind, Some(Put(_) | PutKeepTtl(_) | Delete(_) | Touch(_)) | None);
+        sets && part.condition.is_none()
+    };
+    let is_plain_item = |item: &v1::CommitItem| match &item.kind {
+        Some(Kind::Operation(part)) => is_plain(part),
+        kind => kind.is_none(),
+    };
+    let is_safe = match operation {
+        Operation::Put(it) => it.request_id.is_some() || it.condition.is_none(),
+        Operation::Delete(it) => it.request_id.is_some() || it.condition.is_none(),
+        Operation::Write(it) => it.request_id.is_some() || it.operations.iter().all(is_plain),
+        Operation::Commit(it) => it.request_id.is_some() || it.items.iter().all(is_plain_item),
+        Operation::Queue(v1::QueueRequest { kind: Some(Take(it)), .. }) => it.request_id.is_some(),
+        _ => true,
+    };
+    if is_safe { Ok(()) } else { Err(missing_request_id()) }
+}
+
+/// Builds the error for a write that needs a request id.
+pub(crate) fn missing_request_id() -> Fault {
+    let message = "increments, conditional writes, pushes and takes need a request id, or a \
+                   retry could apply them twice or misreport them: set request_id to a random \
+                   client, sequence 1, lowest_unanswered 1, and the server_time_ms of GetMap as birth";
+    Fault::invalid("request_id", message)
 }
 
 /// Returns the name of an operation's keyspace, without a fence and with the default spelled out.
@@ -220,7 +252,15 @@ fn for_each_need<E>(
             return roles.iter().try_for_each(|role| check(*role, Keys::Prefix(&prefix)));
         }
         Operation::Scan(scan) => (Role::Scan, [&scan.start, &scan.end, &scan.prefix]),
-        Operation::DeleteRange(range) => (Role::Write, [&range.start, &range.end, &range.prefix]),
+        Operation::DeleteRange(range) => {
+            let bounds = [&range.start, &range.end, &range.prefix];
+            range_need(Role::Write, bounds, &mut check)?;
+            if range.atomic {
+                return Ok(());
+            }
+            // The tokens of the steps hold names of keys.
+            (Role::Scan, bounds)
+        }
         Operation::FixVersion(_) | Operation::PinVersion(_) => return Ok(()),
         Operation::ImportArc(_) | Operation::Step(_) => return Ok(()),
     };

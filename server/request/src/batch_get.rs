@@ -1,19 +1,19 @@
-//! Divides a `BatchGet` among its shards, and joins their responses.
+//! Divides a `BatchGet` among its shards, and joins their responses at one version. See
+//! [`coracle_proto::versions`].
 
 use std::collections::BTreeMap;
 
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{META_SHARD, ShardId};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{limits, v1};
+use coracle_proto::{limits, v1, versions};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 
 use super::consistency::required_consistency;
 use super::context::{Origin, RequestContext};
 use super::error::mismatched;
-use super::response::payload_bytes;
 use super::router::Router;
 use super::shard_request;
 use super::trace::RequestTrace;
@@ -22,6 +22,9 @@ use super::trace::RequestTrace;
 const SHARD_CONCURRENCY: usize = 32;
 /// Maximum times that a `BatchGet` is partitioned by shard while ownership keeps changing.
 const PARTITIONINGS_MAX: usize = 3;
+
+/// The keys of one shard, by their indexes in the request, and its response.
+type Part = (Vec<usize>, v1::BatchGetResponse);
 
 impl Router {
     /// Reads keys from any shards and returns them in request order.
@@ -71,6 +74,44 @@ impl Router {
             parts.entry(map.locate_key(keyspace, key).id).or_default().push(index);
         }
         let parts: Vec<_> = parts.into_values().collect();
+        let mut oldest = 0;
+        for _ in 0..versions::READS_MAX {
+            let mut found = Vec::new();
+            self.read_parts(request, parts.clone(), &mut found, ctx, trace).await?;
+            let shared = versions::shared(found.iter().map(|(_, part)| part.versions));
+            // The node that a request has entered chooses the version.
+            let disagree = |it: &v1::VersionSpan| it.first > it.last && ctx.origin != Origin::Peer;
+            let Some(at_version) = shared.filter(disagree).map(|it| it.first.max(oldest)) else {
+                return Ok(joined(found, shared));
+            };
+            let behind =
+                found.extract_if(.., |(_, part)| versions::ends_before(part.versions, at_version));
+            let behind = behind.map(|(indexes, _)| indexes).collect();
+            let read = Some(v1::ReadOptions { at_version, ..Default::default() });
+            let again = v1::BatchGetRequest { read, ..request.clone() };
+            match self.read_parts(&again, behind, &mut found, ctx, trace).await {
+                Err(fault) if fault.reason == Reason::VersionGone => {
+                    oldest = fault.number(metadata::OLDEST_VERSION).unwrap_or(0);
+                }
+                Err(fault) => return Err(fault),
+                Ok(()) => {
+                    let shared = v1::VersionSpan { first: at_version, last: at_version };
+                    return Ok(joined(found, Some(shared)));
+                }
+            }
+        }
+        Err(versions::history_too_short())
+    }
+
+    /// Reads the keys of each part, and adds the responses to `found`.
+    async fn read_parts(
+        &self,
+        request: &v1::BatchGetRequest,
+        parts: Vec<Vec<usize>>,
+        found: &mut Vec<Part>,
+        ctx: &RequestContext,
+        trace: &mut RequestTrace,
+    ) -> Result<(), Fault> {
         let read_part = |indexes: Vec<usize>| async move {
             let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
@@ -81,22 +122,43 @@ impl Router {
         };
         let mut responses =
             stream::iter(parts.into_iter().map(read_part)).buffer_unordered(SHARD_CONCURRENCY);
-        let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
-        let mut bytes = 0;
+        let mut bytes: usize = found.iter().map(|(_, part)| value_bytes(part)).sum();
+        let mut gone = Ok(());
         while let Some(part) = responses.next().await {
-            let (indexes, response, part_trace) = part?;
+            let (indexes, response, part_trace) = match part {
+                // The read wakes a quiet shard. All must have had one before the next attempt.
+                Err(fault) if fault.reason == Reason::VersionGone => {
+                    gone = Err(fault);
+                    continue;
+                }
+                part => part?,
+            };
             // Keep the trace of the slowest part.
             *trace = part_trace;
-            bytes += payload_bytes(&response) as usize;
-            limits::check_batch_get_answer(bytes)?;
-            let Answer::BatchGet(found) = response else {
+            let Answer::BatchGet(part) = response else {
                 return Err(mismatched());
             };
-            if found.items.len() != indexes.len() {
+            bytes += value_bytes(&part);
+            limits::check_batch_get_answer(bytes)?;
+            if part.items.len() != indexes.len() {
                 return Err(mismatched());
             }
-            indexes.into_iter().zip(found.items).for_each(|(index, item)| items[index] = item);
+            found.push((indexes, part));
         }
-        Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
+        gone
     }
+}
+
+fn value_bytes(part: &v1::BatchGetResponse) -> usize {
+    part.items.iter().flat_map(|item| &item.entry).map(|entry| entry.value.len()).sum()
+}
+
+/// Puts the items of all parts into the order of the request.
+fn joined(parts: Vec<Part>, versions: Option<v1::VersionSpan>) -> Answer {
+    let keys = parts.iter().map(|(indexes, _)| indexes.len()).sum();
+    let mut items = vec![v1::BatchGetItem::default(); keys];
+    for (indexes, part) in parts {
+        indexes.into_iter().zip(part.items).for_each(|(index, item)| items[index] = item);
+    }
+    Answer::BatchGet(v1::BatchGetResponse { items, versions })
 }

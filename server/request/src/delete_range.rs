@@ -36,7 +36,7 @@ use coracle_proto::shard_map::{RingId, ShardId};
 use coracle_proto::token::{ArcCursor, DeleteToken};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{delete_range, limits, v1};
+use coracle_proto::{delete_range, formats, limits, v1};
 use coracle_raft::clock::HybridTime;
 use futures_util::future::BoxFuture;
 use futures_util::stream::StreamExt;
@@ -310,6 +310,10 @@ fn initial_token(
 ) -> Result<(RingId, DeleteToken), Fault> {
     let map = router.current_map()?;
     let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
+    // Clients of the previous release cannot set `all`, and must work during an upgrade.
+    if map.active_version() >= formats::SAFE_DEFAULTS {
+        delete_range::check_bounded(request, "set `all`, which needs a client of 0.7.0 or later")?;
+    }
     let Some(range) = delete_range::read(&map, keyspace, request)? else {
         let token = DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) };
         return Ok((keyspace.ring, token));

@@ -136,7 +136,7 @@ impl Router {
         turn.add_operations(count - 1);
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
         let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
-        let (entries, served) = read.await.ok()?;
+        let (entries, served, _) = read.await.ok()?;
         let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
         permit.charge(response_bytes).ok()?;
         rights.charge_response(keyspace, (0, response_bytes));

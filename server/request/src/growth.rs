@@ -142,6 +142,7 @@ fn requested(part: &v1::Operation) -> Part<'_> {
         Some(PutKeepTtl(_) | Increment(_) | IncrementKeepTtl(_) | IncrementWithin(_)) => {
             Effect::Updates
         }
+        Some(Kind::IncrementClearTtl(_)) => Effect::Updates,
         Some(Delete(_)) => Effect::Deletes,
         Some(Kind::Touch(_)) => Effect::Touches,
         _ => Effect::Keeps,

@@ -64,7 +64,7 @@ impl Router {
         match request.op {
             ShardOp::Get(lookup) => {
                 let found = self.serve_read(group, request.keyspace, &lookup, deadline);
-                let (mut entries, served) = found.await.map_err(to_fault)?;
+                let (mut entries, served, _) = found.await.map_err(to_fault)?;
                 self.count_lookup(request.shard, request.keyspace, &lookup, began);
                 trace.add(TraceStep::Read, began.elapsed());
                 let (entry, served) = (entries.pop().flatten(), Some(served));
@@ -72,12 +72,14 @@ impl Router {
             }
             ShardOp::BatchGet(lookup) => {
                 let found = self.serve_read(group, request.keyspace, &lookup, deadline);
-                let (entries, served) = found.await.map_err(to_fault)?;
+                let (entries, served, validity) = found.await.map_err(to_fault)?;
                 self.count_lookup(request.shard, request.keyspace, &lookup, began);
                 trace.add(TraceStep::Read, began.elapsed());
                 let item = |entry| v1::BatchGetItem { entry, served: Some(served) };
                 let items = entries.into_iter().map(item).collect();
-                Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
+                let is_newest = matches!(lookup.consistency, ReadConsistency::Linearizable { .. });
+                let versions = is_newest.then(|| validity.span(group, served.index));
+                Ok(Answer::BatchGet(v1::BatchGetResponse { items, versions }))
             }
             ShardOp::Write { write, kind } => {
                 self.check_writable(map, group, request.keyspace, growth_of(map, &write))?;
@@ -173,7 +175,7 @@ impl Router {
         keyspace: KeyspaceId,
         lookup: &Lookup,
         deadline: Instant,
-    ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), ServeError> {
+    ) -> Result<(Vec<Option<v1::Entry>>, v1::Served, read::Validity), ServeError> {
         let (began, now_ms) = (Instant::now(), self.now_ms());
         // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
         // behind.
@@ -198,7 +200,7 @@ impl Router {
             }
         };
         let entries = found.entries.into_iter().map(|found| found.map(response::entry));
-        Ok((entries.collect(), served))
+        Ok((entries.collect(), served, found.validity))
     }
 
     /// Serves the less common request types, in a separate boxed future: see [`Router::execute`].
@@ -246,7 +248,7 @@ impl Router {
                     deadline,
                 )
                 .await;
-                let page = page.map_err(|error| self.explain(group, Some(&spec), error));
+                let page = page.map_err(|error| Self::explain(Some(&spec), error));
                 let (page, at) = page.map_err(to_fault)?;
                 check_keyspace()?;
                 self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);
@@ -256,7 +258,7 @@ impl Router {
             }
             ShardOp::Fix(spec) => {
                 let fixed = scan_page::fix_version(group, &spec, request.epoch, deadline).await;
-                let fixed = fixed.map_err(|error| self.explain(group, spec.page.as_ref(), error));
+                let fixed = fixed.map_err(|error| Self::explain(spec.page.as_ref(), error));
                 let (fixed, page, at) = fixed.map_err(to_fault)?;
                 check_keyspace()?;
                 let served = self.served(group, at, group.leads());
@@ -305,14 +307,10 @@ impl Router {
         Ok(self.now_ms() + time.as_millis() as u64)
     }
 
-    /// Says why a scan in progress has lost its version. Only the leader knows that.
-    fn explain(&self, group: &Group, page: Option<&PageSpec>, error: ServeError) -> ServeError {
-        let token = page.map(PageSpec::token).filter(|token| !token.last_key.is_empty());
-        match (error, token) {
-            (ServeError::VersionGone { oldest }, Some(token)) if group.leads() => {
-                self.scans.gone(group.shard(), (token.keyspace.0, token.version), oldest).into()
-            }
-            (ServeError::VersionGone { .. }, Some(_)) => GroupError::TooStale.into(),
+    /// Says why a scan in progress has lost its version.
+    fn explain(page: Option<&PageSpec>, error: ServeError) -> ServeError {
+        match (error, page.filter(|page| !page.token().last_key.is_empty())) {
+            (ServeError::VersionGone { oldest }, Some(_)) => crate::scan_holds::gone(oldest).into(),
             (error, _) => error,
         }
     }

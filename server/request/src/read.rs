@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::VersionSpan;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Entity;
 use coracle_raft::error::GroupError;
@@ -54,6 +55,27 @@ pub(crate) struct ReadResult {
     pub(crate) expiry_version: u64,
     /// Upper bound of the staleness; `None` if only the group clock gives one.
     pub(crate) staleness: Option<Duration>,
+    pub(crate) validity: Validity,
+}
+
+/// What a view shows of the versions at which its entries hold.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Validity {
+    /// The last write, deletion or expiry of a key.
+    from: u64,
+    /// The version after which a key may change by an expiry or by the batch of an ignored lock, or
+    /// the version of the read.
+    upto: u64,
+    /// The group clock in the view.
+    clock: u64,
+}
+
+impl Validity {
+    /// Returns the versions at which entries hold that were read at the log position `index`.
+    pub(crate) fn span(self, group: &Group, index: u64) -> VersionSpan {
+        let last = self.upto.min(self.clock.max(group.fixed_upto(index)));
+        VersionSpan { first: self.from, last }
+    }
 }
 
 /// Keys to read from a view.
@@ -439,8 +461,9 @@ impl KeyQuery {
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);
         }
-        if !view.locks.is_empty() && self.scope().has(&view.locks, Awaited::Writes(self.locks_upto))
-        {
+        let is_locked =
+            |upto| !view.locks.is_empty() && self.scope().has(&view.locks, Awaited::Writes(upto));
+        if is_locked(self.locks_upto) {
             return Err(GroupError::Locked.into());
         }
         if !view.is_complete(self.keyspace) {
@@ -448,7 +471,23 @@ impl KeyQuery {
         }
         let arc = view.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
         let (position, clock) = (view.position, view.clock);
-        Ok(ReadResult { entries, position, arc, clock, expiry_version: 0, staleness: None })
+        let mut from = entries.iter().flatten().map(|found| found.version).max().unwrap_or(0);
+        if entries.iter().any(Option::is_none) {
+            // Compaction may have dropped a tombstone.
+            from = from.max(view.compacted_threshold(self.keyspace));
+        }
+        let ignores_lock = version == u64::MAX && self.has_waited() && is_locked(ALL_LOCKS);
+        let upto = if ignores_lock { self.locks_upto } else { version };
+        let validity = Validity { from, upto, clock };
+        Ok(ReadResult {
+            entries,
+            position,
+            arc,
+            clock,
+            expiry_version: 0,
+            staleness: None,
+            validity,
+        })
     }
 }
 
@@ -483,7 +522,13 @@ impl ReadResult {
 
     /// Drops entries that are deleted, or expired at `version`.
     fn drop_absent(&mut self, version: u64) {
+        let Validity { from, upto, .. } = &mut self.validity;
         for entry in &mut self.entries {
+            match entry.as_ref().map_or(0, |found| found.expires_at_version) {
+                0 => {}
+                expiry if expiry <= version => *from = expiry.max(*from),
+                expiry => *upto = (expiry - 1).min(*upto),
+            }
             entry.take_if(|found| found.is_absent_at(version));
         }
     }
@@ -498,8 +543,16 @@ mod tests {
     }
 
     fn found(entries: Vec<Option<Versioned>>) -> ReadResult {
-        let position = Position::default();
-        ReadResult { entries, position, arc: None, clock: 0, expiry_version: 0, staleness: None }
+        let (position, validity) = (Position::default(), Validity::default());
+        ReadResult {
+            entries,
+            position,
+            arc: None,
+            clock: 0,
+            expiry_version: 0,
+            staleness: None,
+            validity,
+        }
     }
 
     #[test]
@@ -530,6 +583,14 @@ mod tests {
         assert_eq!(is_live(at(5_000), at(1_000), 0, 9_000), None);
         assert_eq!(is_live(at(5_000), at(1_000), 0, 0), None, "the clock is out of bounds");
         assert_eq!(is_live(0, at(1_000), 0, 0), Some(true), "it never expires");
+    }
+
+    #[test]
+    fn expiries_bound_the_versions_at_which_entries_hold() {
+        let mut found = found(vec![entry(0, false), entry(5, false), entry(9, false)]);
+        found.validity = Validity { from: 1, upto: u64::MAX, clock: 1 };
+        found.drop_absent(7);
+        assert_eq!((found.validity.from, found.validity.upto), (5, 8));
     }
 
     #[test]

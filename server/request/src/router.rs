@@ -28,6 +28,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::{Admission, Permit};
+use super::authorize::check_repeatable;
 use super::commit::{Transactions, step, step_list};
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint};
@@ -202,6 +203,9 @@ impl Router {
             Fault::new(Reason::Unsupported, message)
         })?;
         let write = is_write(&operation);
+        if write && ctx.origin == Origin::Client {
+            check_repeatable(&operation)?;
+        }
         let response = self.execute(operation, ctx).await?;
         if let (Answer::Scan(page), Origin::Client) = (&response, ctx.origin) {
             self.scans.record_page(page);

@@ -279,13 +279,6 @@ impl ScanHolds {
     }
 }
 
-impl ScanHolds {
-    /// SHIM
-    pub(crate) fn gone(&self, _: ShardId, _: (u32, u64), oldest: u64) -> Fault {
-        gone(oldest)
-    }
-}
-
 /// Builds the error for a scan in progress whose version lies below a shard's `oldest`.
 pub(crate) fn gone(oldest: u64) -> Fault {
     let message = format!(

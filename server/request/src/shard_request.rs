@@ -465,15 +465,17 @@ pub(crate) fn operation_of(
 ) -> Result<command::Operation, Fault> {
     use v1::operation::Kind;
     let require = |what| formats::require(map.active_version(), formats::FULLER_RECORDS, what);
+    let keeping_ttl = |by, ttl_ms| {
+        let what = "an increment that keeps or sets a TTL";
+        let allowed = formats::require(map.active_version(), formats::COUNTER_TTL, what);
+        allowed.map(|()| Change::IncrementKeepTtl { by, ttl_ms })
+    };
     let change = match &operation.kind {
         Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },
         Some(Kind::Delete(_)) => Change::Delete,
-        Some(Kind::Increment(increment)) => Change::Increment { by: increment.by },
-        Some(Kind::IncrementKeepTtl(increment)) => {
-            let what = "an increment that keeps or sets a TTL";
-            formats::require(map.active_version(), formats::COUNTER_TTL, what)?;
-            Change::IncrementKeepTtl { by: increment.by, ttl_ms: increment.ttl_ms }
-        }
+        Some(Kind::Increment(increment)) => keeping_ttl(increment.by, 0)?,
+        Some(Kind::IncrementKeepTtl(increment)) => keeping_ttl(increment.by, increment.ttl_ms)?,
+        Some(Kind::IncrementClearTtl(increment)) => Change::Increment { by: increment.by },
         Some(Kind::Check(_)) => Change::Check,
         Some(Kind::Touch(touch)) => {
             require("a touch")?;

@@ -163,10 +163,7 @@ fn log_damage(recovery: &Recovery) {
 fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention> {
     let (exec, gossip) = (&ctx.parts.exec, ctx.gossip.clone());
     exec.spawn("change logs", upkeep::run(peers.clone(), ctx.stop.clone()));
-    let spare_bytes = move |shard: ShardId| gossip.spare_bytes_if_short(shard);
-    let retention = Retention::new(peers.clone(), Arc::new(spare_bytes));
-    let limits = ctx.access.limits().clone();
-    retention.set_quota_check(Arc::new(move |keyspace| limits.is_over_quota(keyspace)));
+    let retention = Retention::new(peers.clone(), Arc::new(move |id| gossip.full_majority(id)));
     exec.spawn("retention", retention.clone().run(ctx.stop.clone()));
     retention
 }
@@ -266,6 +263,11 @@ fn start_uploader(
         dir: config.node.data_dir.join("backups"),
         allow: config.backup.allow.clone(),
         keys: ctx.backup_keys.clone(),
+        lacks_key: parts
+            .at_rest
+            .warnings
+            .iter()
+            .any(|it| it.cause() == coracle_proto::v1::ProblemCause::PlainBackups),
         rate: config.backup.rate,
         small_deltas: config.test.small_deltas,
         compare_rate: pace(ctx).compare_rate,

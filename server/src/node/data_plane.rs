@@ -133,6 +133,7 @@ async fn delete_keys(router: &Arc<Router>, keyspace: &str, token: &mut Bytes) ->
         let request = v1::DeleteRangeRequest {
             keyspace: keyspace.to_owned(),
             resume_token: token.clone(),
+            all: true,
             ..Default::default()
         };
         let mut delete =

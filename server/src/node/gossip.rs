@@ -187,11 +187,6 @@ impl Gossip {
         disk_space::is_mostly_full(&disks).then(|| full_nodes(&voters).join(", "))
     }
 
-    /// SHIM
-    pub(crate) fn spare_bytes_if_short(&self, shard: ShardId) -> Option<String> {
-        self.full_majority(shard)
-    }
-
     /// Returns the peers whose shortest recent round trip took `least` or longer, with that time.
     pub(crate) fn distant_peers(&self, least: Duration) -> Vec<(NodeId, Duration)> {
         self.round_trips.lock().distant_peers(Instant::now(), least)

@@ -158,6 +158,7 @@ impl BackupCluster {
             dir: DIR.into(),
             allow: vec![BucketUrl::parse("s3://bucket/prod").unwrap()],
             keys,
+            lacks_key: false,
             rate: 1 << 40,
             small_deltas: false,
             compare_rate: 1 << 40,

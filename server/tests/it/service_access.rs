@@ -159,14 +159,16 @@ async fn revocation_reaches_the_first_page_of_an_open_scan() {
     setup.nodes.stop().await;
 }
 
-fn count_in_both_keyspaces(key: &str) -> v1::CommitRequest {
+fn count_in_both_keyspaces(setup: &Setup, key: &str) -> v1::CommitRequest {
     let item = |keyspace: &str| {
         let kind = Some(v1::operation::Kind::Increment(v1::IncrementOperation { by: 1 }));
         let count = v1::Operation { key: key.to_owned().into(), condition: None, kind };
         let kind = Some(v1::commit_item::Kind::Operation(count));
         v1::CommitItem { keyspace: keyspace.to_owned(), kind }
     };
-    v1::CommitRequest { items: vec![item("default"), item("rows")], ..Default::default() }
+    let (items, birth) = (vec![item("default"), item("rows")], setup.nodes.one.router.now_ms());
+    let id = v1::RequestId { client: rand::random(), sequence: 1, birth, lowest_unanswered: 1 };
+    v1::CommitRequest { items, request_id: Some(id), ..Default::default() }
 }
 
 #[tokio::test]
@@ -174,7 +176,7 @@ async fn a_commit_is_audited_in_each_of_its_keyspaces() {
     let (setup, key) = (Setup::start().await, key_on(1));
     let rule = v1::AuditRule { writes: true, ..Default::default() };
     setup.change(|policy| policy.audit_rules.push(rule));
-    setup.kv.commit(setup.request(count_in_both_keyspaces(&key))).await.unwrap();
+    setup.kv.commit(setup.request(count_in_both_keyspaces(&setup, &key))).await.unwrap();
     let lines = setup.audit_lines().await;
     assert_eq!(lines.len(), 2, "the steps are not audited: {lines:?}");
     for (line, keyspace) in lines.iter().zip(["default", "rows"]) {
@@ -192,7 +194,7 @@ async fn a_commit_beyond_the_limit_of_any_keyspace_changes_nothing() {
     setup.change(|policy| policy.limits.push(limit));
     let mut applied = 0;
     let refused = loop {
-        match setup.kv.commit(setup.request(count_in_both_keyspaces(&key))).await {
+        match setup.kv.commit(setup.request(count_in_both_keyspaces(&setup, &key))).await {
             Ok(_) => applied += 1,
             Err(status) => break Fault::from_status(&status),
         }
@@ -210,7 +212,7 @@ async fn a_commit_needs_a_grant_in_each_of_its_keyspaces() {
         keyspace: Some(v1::KeyspaceRef { id, name: name.to_owned() }),
         ..grant(role)
     };
-    let batch = count_in_both_keyspaces(&key);
+    let batch = count_in_both_keyspaces(&setup, &key);
     let at_home = [Role::Read, Role::Write].map(|role| grant_on(role, 1, "default"));
     let reader = grant_on(Role::Read, 2, "rows");
     setup.change(|policy| policy.grants = [at_home.as_slice(), &[reader]].concat());

@@ -114,6 +114,12 @@ pub fn verified(series: &str, ms: u64, version: u64) -> String {
     format!("{}/{ms}-{version:0VERSION_DIGITS$}", verifications(series))
 }
 
+/// Returns the name of the object by which the writers of a series' deltas see that its folder is
+/// mounted.
+pub fn sign_of_mount(series: &str) -> String {
+    format!("{series}/begun")
+}
+
 /// Returns the folder that holds a series' probes.
 pub fn probes(series: &str) -> String {
     format!("{series}/probe")
@@ -180,6 +186,7 @@ mod tests {
         assert_eq!(data_file("f", 7, 0xab, 3), "f/7-00000000000000ab-000003.crb");
         assert_eq!(file_list("f", 7, 0xab), "f/7-00000000000000ab-list.crb");
         assert_eq!(verified("s", 9, 42), "s/verified/9-00000000000000000042");
+        assert_eq!(sign_of_mount("s"), "s/begun");
         assert_eq!(probe("s", 0xab, 2), "s/probe/00000000000000ab-2");
     }
 

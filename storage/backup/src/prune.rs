@@ -272,11 +272,14 @@ async fn check_present(base: &Base) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes one base without any check. The last base of a series takes the series' probes and
-/// records of verification with it. After an interruption, call it again.
+/// Removes one base without any check. The last base of a series takes the series' probes, records
+/// of verification and sign of a mount with it. After an interruption, call it again.
 pub async fn remove(bucket: &dyn Bucket, base: &BaseName) -> Result<(), Error> {
     remove_objects(bucket, base).await?;
     if !catalog::has_bases(bucket, base.series.clone()).await? {
+        if bucket.url().is_folder() {
+            bucket.delete(&layout::sign_of_mount(&base.series)).await?;
+        }
         empty_folder(bucket, &layout::probes(&base.series)).await?;
         empty_folder(bucket, &layout::verifications(&base.series)).await?;
     }

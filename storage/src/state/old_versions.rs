@@ -18,6 +18,8 @@ const POINT_ENTRIES: usize = 32;
 const POINT_BYTES: usize = 128 << 10;
 /// Places that each point takes in turn, so that repeated estimates find what lies between two.
 const PHASES: u64 = 17;
+/// Divisor of the ended bytes by which a sample may miss them: four points.
+const MARGIN_DIVISOR: u64 = 8;
 /// Spans of time for which the change log is measured.
 const RECORD_SPANS: u64 = 16;
 
@@ -37,8 +39,8 @@ pub struct OldVersions {
 struct Point {
     bytes: usize,
     entries: Vec<Sampled>,
-    /// The prefix and version of the last entry, if all have that prefix.
-    only_key: Option<(Vec<u8>, u64)>,
+    /// The prefix of its entries, if all have the same.
+    only_key: Option<Vec<u8>>,
     /// Whether no entry follows them.
     is_last: bool,
 }
@@ -77,20 +79,22 @@ pub(crate) fn estimate(
     Ok(found)
 }
 
-/// Estimates the bytes that have not ended at `horizon`. A sample errs downwards by about one
-/// point's share of the others, so that those never seem to be recent, however many they are.
+/// Estimates the bytes that have not ended at `horizon`. A sample errs downwards by a share of the
+/// others, so that its error does not make those seem recent, however many they are.
 pub(crate) fn recent_bytes(engine: &dyn Engine, keyspace: u32, horizon: u64) -> Result<u64, Error> {
     let (bytes, points) = read_points(engine, key::data_range(keyspace, b"", None), horizon)?;
     let is_sample = points.len() > 1;
     let ended_share = |point: &Point| {
         // What has replaced the first entry lies before the point.
-        let known = point.entries.iter().skip(usize::from(is_sample && point.entries.len() > 1));
+        let known = point.entries.iter().skip(usize::from(is_sample));
         let ended: usize = known.clone().filter(|it| it.end <= horizon).map(|it| it.bytes).sum();
-        ended as f64 / known.map(|it| it.bytes).sum::<usize>().max(1) as f64
+        let all: usize = known.map(|it| it.bytes).sum();
+        (all > 0).then(|| ended as f64 / all as f64)
     };
-    let ended = points.iter().map(ended_share).sum::<f64>();
-    let ended = if is_sample { ended / (POINTS - 1) as f64 } else { ended };
-    Ok(bytes.saturating_sub((bytes as f64 * ended) as u64))
+    let shares: Vec<f64> = points.iter().filter_map(ended_share).collect();
+    let ended = (bytes as f64 * shares.iter().sum::<f64>() / shares.len().max(1) as f64) as u64;
+    let margin = if is_sample { ended / MARGIN_DIVISOR } else { 0 };
+    Ok(bytes.saturating_sub(ended + margin))
 }
 
 /// Returns the bytes of a range, and points that stand for equal parts of them.
@@ -116,12 +120,16 @@ fn read_points(
         cursor.seek_to(&garbage::key_at(&first, &last, bytes, place, size_between)?)?;
         let mut found = read_point(&mut *cursor, 1)?;
         // Points tend to begin at a key's newest versions, which do not stand for its older ones.
-        if let Some((prefix, version)) = found.only_key.take() {
+        if let Some(prefix) = found.only_key.take() {
             let at = |version: u64| [&prefix[..], &(!version).to_be_bytes()].concat();
-            let oldest = view.seek(at(version)..at(0), true)?.next()?;
-            let oldest = oldest.and_then(|(it, _)| Some(key::split_data(&it)?.1));
-            let span = oldest.map_or(0, |oldest| version - oldest);
-            cursor.seek_to(&at(version - span / POINTS as u64 * point))?;
+            let outermost = |reverse| -> Result<u64, Error> {
+                let entry = view.seek(at(u64::MAX)..at(0), reverse)?.next()?;
+                Ok(entry.and_then(|(it, _)| Some(key::split_data(&it)?.1)).unwrap_or(0))
+            };
+            let (newest, oldest) = (outermost(false)?, outermost(true)?);
+            // Neighbouring points may share the key, and must not share a part of its versions.
+            let part = point * PHASES % POINTS as u64;
+            cursor.seek_to(&at(newest - (newest - oldest) / POINTS as u64 * part))?;
             found = read_point(&mut *cursor, 1)?;
         }
         points.push(found);
@@ -155,7 +163,7 @@ fn read_point(cursor: &mut dyn Cursor, count: usize) -> Result<Point, Error> {
         }
         cursor.advance();
     }
-    point.only_key = (keys == 1).then_some((prefix, newer));
+    point.only_key = (keys == 1).then_some(prefix);
     Ok(point)
 }
 
@@ -213,7 +221,7 @@ mod tests {
             store.write(batch.into_batch()).expect("a healthy disk");
             let recent = |horizon| store.recent_bytes(1, horizon).expect("a healthy disk");
             let percent = recent(versions * 50) * 100 / recent(0);
-            assert!((40..=65).contains(&percent), "{keys} keys: {percent} %");
+            assert!((35..=65).contains(&percent), "{keys} keys: {percent} %");
             assert_eq!(recent(versions * 100), 0, "{keys} keys");
         }
     }

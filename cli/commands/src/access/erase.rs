@@ -1,10 +1,11 @@
-//! Implements `coracle erase`: records the erasure, deletes the keys, and names the day by which
-//! their values have left the disks.
+//! Implements `coracle erase`: records the erasure, deletes the keys and their dead letters, and
+//! names the day by which their values have left the disks.
 
 use std::time::Duration;
 
-use coracle_client::NodeId;
 use coracle_client::admin::access::Erasure;
+use coracle_client::{Client, Consistency, ErrorKind, NodeId};
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, name_in};
 use serde::Serialize;
 
 use crate::admin::progress::now_ms;
@@ -12,10 +13,11 @@ use crate::args::{Erase, Global};
 use crate::delete_range::{Summary, delete_prefix};
 use crate::encoding::{escape, hex};
 use crate::failure::{Exit, Failure};
-use crate::output::{Column, DAY_MS, Output, date};
-use crate::prompt;
+use crate::output::{Column, DAY_MS, Output, count_of, date};
+use crate::{prompt, rings};
 
 use super::connection::{self, Connection, node_names};
+use super::letters;
 
 /// Longest time for which a scan or a subscription keeps a deleted value: a week and some seconds.
 const HELD_MAX: Duration = Duration::from_millis(7 * DAY_MS + 60_000);
@@ -25,6 +27,7 @@ const HELD_MAX: Duration = Duration::from_millis(7 * DAY_MS + 60_000);
 struct ErasedView {
     #[serde(flatten)]
     deleted: Summary,
+    dead_letters: u64,
     /// `None` if no node reported how soon it forgets.
     gone_by_ms: Option<u64>,
     unreached_nodes: Vec<NodeId>,
@@ -61,19 +64,27 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     // The record comes first, so that no deletion is missing from it.
     let recorded = access.record_erasure(&name, prefix.clone()).await;
     let recorded = recorded.map_err(|error| connection::failure("record the erasure", &error))?;
-    let deleted = delete_prefix(&client, &name, prefix, erase.resume, output).await;
-    let deleted = deleted.map_err(|failure| Failure {
+    let incomplete = |failure: Failure| Failure {
         what: format!("the erasure is recorded, but not complete: {}", failure.what),
         ..failure
-    })?;
+    };
+    let deleted = delete_prefix(&client, &name, prefix.clone(), erase.resume, output).await;
+    let deleted = deleted.map_err(incomplete)?;
+    let (dead_letters, queues) =
+        erase_letters(&client, &name, &prefix).await.map_err(incomplete)?;
+    let copies = map.keyspaces.iter().filter(|it| dead_letters > 0 && it.name == queues);
+    let history = copies.map(|it| it.history).fold(keyspace.history, Duration::max);
     let view = ErasedView {
         deleted,
-        gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, keyspace.history),
+        dead_letters,
+        gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, history),
         unreached_nodes: recorded.unreached_nodes,
     };
-    output.item("Erased", &view, || match view.gone_by_ms {
-        Some(at) => format!("{}; the values leave the disks by {}", view.deleted.text(), day(at)),
-        None => view.deleted.text(),
+    output.item("Erased", &view, || {
+        let letters = (dead_letters > 0).then(|| count_of(dead_letters, "dead letter"));
+        let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
+        let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
+        format!("{}{letters}{}", view.deleted.text(), gone.unwrap_or_default())
     })?;
     if view.unreached_nodes.is_empty() {
         return Ok(());
@@ -82,6 +93,37 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     let what = format!("the values may stay longer on {nodes}: unreachable, or too old to forget");
     Err(Failure::new(Exit::Unhealthy, what)
         .next("start or upgrade these nodes and rerun the command, or wipe their disks"))
+}
+
+/// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them.
+async fn erase_letters(
+    client: &Client,
+    keyspace: &str,
+    prefix: &[u8],
+) -> Result<(u64, String), Failure> {
+    let all = rings::list(client).await?;
+    let Some(ring) = rings::of_keyspace(&all, keyspace) else { return Ok(Default::default()) };
+    let [queues, subscriptions] = [QUEUES, SUBSCRIPTIONS].map(|base| name_in(base, &ring.name));
+    if !ring.keyspaces.contains(&queues) {
+        return Ok(Default::default());
+    }
+    let store = client.keyspace(&queues).with_consistency(Consistency::Linearizable);
+    match letters::erase(&store, keyspace, prefix).await {
+        Ok(deleted) => Ok((deleted, queues)),
+        Err(error) if error.kind() != ErrorKind::NotAllowed => {
+            Err(Failure::call("delete the dead letters", &error).next("rerun the command"))
+        }
+        // A ring without subscriptions makes no letters.
+        Err(_) if !ring.keyspaces.contains(&subscriptions) => Ok(Default::default()),
+        Err(_) => {
+            let what = format!(
+                "the keys are deleted, but this caller may not delete their dead letters in {queues}"
+            );
+            let next =
+                format!("rerun the command as a caller that also has scan,write on {queues}");
+            Err(Failure::new(Exit::Denied, what).next(next))
+        }
+    }
 }
 
 /// Returns the time by which values that are deleted now have left the disks.

@@ -65,14 +65,17 @@ pub(super) async fn grant(
 pub(super) async fn revoke(
     scope: &GrantScope,
     principal: &str,
+    exact: bool,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let (grants, what) = grants(scope, principal)?;
-    let result = Connection::open(global).await?.access.revoke(&grants).await;
+    let access = Connection::open(global).await?.access;
+    let result =
+        if exact { access.revoke_exactly(&grants).await } else { access.revoke(&grants).await };
     connection::changed(format!("revoke {what} from {principal}"), result)?.print(
         &format!("revoked {what} from {principal}"),
-        &format!("{principal} has no grant of exactly {what}; see coracle access ls"),
+        &format!("{principal} has no grant of {what}; see coracle access ls"),
         output,
     )
 }

@@ -1,14 +1,16 @@
 //! Implements `coracle cert revoke`, the only `cert` command that needs a cluster.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use coracle_proto::credentials::{Bundle, CertificateInfo, Sha256};
 
+use crate::admin::progress::now_ms;
 use crate::args::Global;
 use crate::context::read_bundle;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::quote::printable;
+use crate::quote::{printable, shell_word};
 
 use super::connection::{self, Connection};
 
@@ -31,12 +33,40 @@ pub async fn run(
         Some(_) => format!("the certificate of {} (key {key})", printable(&names)),
         None => format!("key {key}"),
     };
-    let result = Connection::open(global).await?.access.revoke_key(key, &names).await;
+    let connection = Connection::open(global).await?;
+    let result = connection.access.revoke_key(key, &names).await;
+    let mut earlier = file.map(predecessors).unwrap_or_default();
+    if result.is_ok() && !earlier.is_empty() {
+        let revoked = connection.policy().await?.revoked;
+        earlier.retain(|(_, key)| revoked.iter().all(|it| it.key_hash != *key));
+    }
+    let result = result.map(|mut changed| {
+        changed.warnings.extend(earlier.iter().map(|(path, _)| {
+            let path = shell_word(&path.to_string_lossy());
+            format!("an earlier certificate is not revoked: coracle cert revoke {path}")
+        }));
+        changed
+    });
     connection::changed(format!("revoke {what}"), result)?.print(
         &format!("revoked {what}"),
         &format!("{what} is revoked"),
         output,
     )
+}
+
+/// Returns the files that renewals have left beside `file`, with their keys, unless they have expired.
+fn predecessors(file: &Path) -> Vec<(PathBuf, Sha256)> {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let stem = name.split_once(".previous.").map(|(stem, _)| stem).or(name.strip_suffix(".pem"));
+    let start = format!("{}.previous.", stem.unwrap_or(&name));
+    let names = fs::read_dir(file.with_file_name(".")).into_iter().flatten().flatten();
+    let names = names.map(|entry| entry.file_name());
+    let valid = |path: PathBuf| {
+        let info = holder(&read_bundle(&path).ok()?, &path).ok()?;
+        info.expires_at_ms.is_none_or(|end| end > now_ms()).then_some((path, info.key_hash))
+    };
+    let kept = names.filter(|name| name.to_string_lossy().starts_with(&start));
+    kept.map(|name| file.with_file_name(name)).filter_map(valid).collect()
 }
 
 /// Returns the certificate that matches the key or, without a key, the only one that is no CA.

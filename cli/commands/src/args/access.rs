@@ -25,7 +25,8 @@ pub enum Cert {
         coracle cert revoke checkout.pem\n  \
         coracle cert revoke --key 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08\
         \n\nThis cannot be undone. A node's certificate can be \
-        revoked once no node uses it.\nTo replace a CA: coracle cert rotate")]
+        revoked once no node uses it.\nIt names the earlier certificates beside the file that are still valid.\nTo \
+        replace a CA: coracle cert rotate")]
     Revoke {
         /// Credentials, or a PEM file with only the certificate
         #[arg(required_unless_present = "key")]
@@ -61,9 +62,10 @@ pub enum Access {
     },
     /// Take roles from a principal
     #[command(after_help = "Example:\n  \
-        coracle access revoke write shop --prefix order/ --from cert:checkout\n\nRemoves \
-        exactly these grants, as coracle access ls lists them. Exits with code 4 if a \
-        node\nwas not reached: it keeps the previous policy until it is back.")]
+        coracle access revoke write shop --prefix order/ --from cert:checkout\n\nAlso \
+        removes the principal's grants of these roles on longer prefixes. Exits with code 8 if\n\
+        another grant still gives a role on some of the keys, and with code 4 if a node was not\n\
+        reached: it keeps the previous policy until it is back.")]
     Revoke {
         /// Roles and keys.
         #[command(flatten)]
@@ -71,6 +73,9 @@ pub enum Access {
         /// Principal that loses the roles
         #[arg(long, alias = "to", value_name = "PRINCIPAL")]
         from: String,
+        /// Remove only these very grants, and accept that others give the same access
+        #[arg(long)]
+        exact: bool,
     },
     /// List the grants, audited keyspaces and revoked certificates
     #[command(after_help = "Examples:\n  coracle access ls\n  coracle access ls -o json")]

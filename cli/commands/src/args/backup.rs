@@ -50,6 +50,9 @@ pub enum Backup {
     End {
         /// Backup name
         name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// List the bases in a bucket, and the moments that can be restored; needs no cluster
     #[command(after_help = "Example:\n  coracle backup ls s3://bucket/prod/main")]
@@ -144,6 +147,9 @@ pub struct CreateBackup {
     /// Begin even if another cluster still writes to this backup; restores then take the new series
     #[arg(long)]
     pub accept_alive: bool,
+    /// Begin without backup.keys although the nodes encrypt their data, as for a bucket that encrypts
+    #[arg(long)]
+    pub accept_plain: bool,
     /// Return as soon as the base has started
     #[arg(long)]
     pub no_wait: bool,

@@ -45,7 +45,7 @@ pub struct SessionFile {
 pub struct Put {
     /// Key to write
     pub key: String,
-    /// Value; - reads standard input and @FILE reads a file, but not with --literal
+    /// Value; one that is - or starts with @ needs --literal
     #[arg(allow_hyphen_values = true, required_unless_present = "value_file")]
     pub value: Option<String>,
     /// Store the value as it is, even if it is - or starts with @
@@ -145,13 +145,16 @@ pub struct Increment {
     /// Time to live of a new counter, such as 30s; an existing counter keeps its own
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
-    /// Keep the counter's time to live
+    /// Keep the counter's time to live, which is the default
     #[arg(long)]
     pub keep_ttl: bool,
-    /// Only if the sum is at least this; keeps the time to live
+    /// Remove the counter's time to live
+    #[arg(long, conflicts_with_all = ["ttl", "keep_ttl", "min", "max"])]
+    pub no_ttl: bool,
+    /// Only if the sum is at least this
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
     pub min: Option<i64>,
-    /// Only if the sum is at most this; keeps the time to live
+    /// Only if the sum is at most this
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
     pub max: Option<i64>,
     /// Session file.
@@ -202,14 +205,17 @@ pub fn parse_increment(text: &str) -> Result<i64, String> {
 #[derive(Debug, Args)]
 pub struct DeleteRange {
     /// Only keys with this prefix
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pub prefix: String,
+    #[arg(long)]
+    pub prefix: Option<String>,
     /// Start of the range (inclusive)
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pub start: String,
+    #[arg(long)]
+    pub start: Option<String>,
     /// End of the range (exclusive)
     #[arg(long)]
     pub end: Option<String>,
+    /// Allow a range that lacks a start or an end, and has no prefix
+    #[arg(long)]
+    pub all: bool,
     /// Delete atomically; limited to one entity and 10,000 keys
     #[arg(long)]
     pub atomic: bool,

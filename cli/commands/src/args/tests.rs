@@ -133,7 +133,7 @@ fn roles_are_split_at_commas() {
     use coracle_client::admin::access::Role;
     for flag in ["--from", "--to"] {
         let cli = parse_line(&format!("access revoke read,write * {flag} cert:a")).unwrap();
-        let Command::Access(Access::Revoke { scope, from }) = cli.command else { panic!() };
+        let Command::Access(Access::Revoke { scope, from, .. }) = cli.command else { panic!() };
         assert_eq!(scope.roles, [Role::Read, Role::Write]);
         assert_eq!((scope.keyspace.as_str(), from.as_str()), ("*", "cert:a"));
     }

@@ -4,10 +4,8 @@
 use coracle_backup::{BucketUrl, Keys};
 use coracle_client::admin::{Backup, BackupSettings, Job, RingInfo};
 use coracle_proto::layout::DEFAULT_RING;
-use coracle_proto::{causes, v1};
 use serde::Serialize;
 
-use crate::admin::cluster_state::ClusterState;
 use crate::admin::operation::{OperationView, job_view};
 use crate::admin::progress::now_ms;
 use crate::admin::{client, job};
@@ -68,15 +66,6 @@ pub(super) async fn run(
     if let Some(note) = before.and_then(|it| change_note(&it, &backup.settings)) {
         output.note(&note);
     }
-    if to.is_some()
-        && let Ok(cluster) = ClusterState::fetch(&client).await
-        && cluster.snapshot.nodes.values().any(writes_plain_backups)
-    {
-        output.note(&format!(
-            "warning: the cluster encrypts its data, but backup {name} holds it in plain text: \
-             restart every node with backup.keys, and then: coracle backup now {name}"
-        ));
-    }
     let Some(started) = backup.latest.clone() else {
         let failure = Failure::failed(format!("backup {name} is recorded, but no base started"));
         return Err(failure.next("coracle backup status"));
@@ -128,6 +117,7 @@ fn settings(
         return Err(Failure::usage(format!("the cluster has no backup {name:?}"))
             .next(format!("create it: coracle backup create {} --to URL", shell_word(name))));
     }
+    settings.accept_plain = args.accept_plain;
     settings.every = args.every.or(settings.every).filter(|_| !args.once);
     settings.continuous = (args.continuous || settings.continuous) && !args.no_continuous;
     (settings.keep, settings.keep_monthly) = match args.keep_all {
@@ -150,11 +140,6 @@ fn ring(all: &[RingInfo], name: Option<&str>) -> Result<String, Failure> {
 fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String> {
     let (name, before, after) = (&after.name, schedule_text(before), schedule_text(after));
     (before != after).then(|| format!("backup {name} was \"{before}\" and is now \"{after}\""))
-}
-
-/// Returns whether a node reports that its data directory is encrypted, and its backups are not.
-fn writes_plain_backups(node: &v1::NodeStatusResponse) -> bool {
-    node.warnings.iter().any(|it| causes::of_problem(it) == v1::ProblemCause::PlainBackups)
 }
 
 fn done_text(backup: &Backup, base: &Job) -> String {

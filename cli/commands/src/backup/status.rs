@@ -12,6 +12,7 @@ use crate::admin::{client, job};
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, count, duration, exact_duration, timestamp};
+use crate::prompt;
 use crate::quote::{printable, shell_word};
 
 /// Age of the newest restorable moment beyond which a continuous backup is behind. It is three
@@ -218,12 +219,22 @@ pub(super) async fn run(
 }
 
 /// Runs `coracle backup end`.
-pub(super) async fn end(name: &str, global: &Global, output: &Output) -> Result<(), Failure> {
+pub(super) async fn end(
+    name: &str,
+    yes: bool,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let backups = client.admin().backups();
     // A repeated request finds no backup, so only the list distinguishes a wrong name.
     let list = backups.list().await.map_err(|error| Failure::call("list the backups", &error))?;
     let backup = list.iter().find(|it| it.settings.name == name).ok_or_else(|| unknown(name))?;
+    if !yes {
+        let what = format!("this stops all further bases and deltas of backup {name}");
+        let mismatch = "nothing was changed: that is not the backup's name";
+        prompt::confirm_name(name, &what, "pass --yes", mismatch, output).await?;
+    }
     let ended = backups.end(name).await;
     ended.map_err(|error| Failure::change(format!("end backup {name}"), &error))?;
     output.item("Backup", &SettingsView::of(backup), || {

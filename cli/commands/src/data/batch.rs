@@ -149,6 +149,7 @@ fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
 struct Flags<'a> {
     ttl: Option<Duration>,
     keep_ttl: bool,
+    no_ttl: bool,
     delay: Option<Duration>,
     min: Option<i64>,
     max: Option<i64>,
@@ -191,6 +192,10 @@ impl<'a> Flags<'a> {
                 self.keep_ttl = true;
                 return Ok(());
             }
+            "--no-ttl" if inline_value.is_none() => {
+                self.no_ttl = true;
+                return Ok(());
+            }
             "--delay" => {
                 self.delay = Some(parse_duration(value()?)?);
                 return Ok(());
@@ -214,9 +219,9 @@ impl<'a> Flags<'a> {
             "--if-value" => Condition::Value(value()?),
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --min, --max, --delay, \
-                     --if-absent, --if-present, --if-version or --if-value; quote keys and values \
-                     that start with --"
+                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --no-ttl, --min, --max, \
+                     --delay, --if-absent, --if-present, --if-version or --if-value; quote keys and \
+                     values that start with --"
                 ));
             }
         };
@@ -322,7 +327,18 @@ fn with_flags(
         }
         operation = operation.keep_ttl();
     }
-    if flags.min.is_some() || flags.max.is_some() {
+    let has_bounds = flags.min.is_some() || flags.max.is_some();
+    if flags.no_ttl {
+        if verb != "increment" || flags.ttl.is_some() || flags.keep_ttl || has_bounds {
+            return Err(
+                "--no-ttl only applies to an increment without --ttl, --keep-ttl, --min or \
+                        --max"
+                    .to_owned(),
+            );
+        }
+        operation = operation.clear_ttl();
+    }
+    if has_bounds {
         if verb != "increment" {
             return Err("--min and --max only apply to increment".to_owned());
         }
@@ -489,7 +505,7 @@ mod tests {
         let events = orders.get("7/events").await.expect("get succeeds").expect("the key exists");
         assert_eq!(events.value, "42");
 
-        cluster.create_keyspace("queues", EntityRule::Delimiter(b'/'));
+        cluster.client().await.queue("mails").create().await.expect("create succeeds");
         let anywhere = "del 7/events\nput -k paid -k default --if-absent\npush mails 7";
         assert!(apply(anywhere).await.1.applied.is_some());
         let client = cluster.client().await;

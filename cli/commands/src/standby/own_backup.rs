@@ -78,6 +78,8 @@ impl OwnBackup {
         self.check(client).await.map_err(failed)?;
         let mut settings = self.settings;
         (settings.url, settings.continuous) = (to.to_string(), true);
+        // The data is in a plain backup already, and the promotion must not end without one.
+        settings.accept_plain = !self.is_encrypted;
         // The standby lacks what the old backup left out, and a cluster refuses an unknown name.
         settings.without.retain(|name| promoted.keyspaces.iter().any(|it| it.name == *name));
         let created = call("start the backup", || backups.create(&settings)).await;

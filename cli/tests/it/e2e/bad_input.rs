@@ -46,11 +46,11 @@ async fn wrong_keys_and_values_are_refused_and_nothing_changes() {
     let (_, err) = bench.expect(&["put", "", "v"], 2).await;
     assert!(err.contains("KEY_BYTES"), "{err}");
     let big = vec![b'v'; (1 << 20) + 1];
-    let refused = bench.run_with(&["put", "kept", "-"], &big).await;
+    let refused = bench.run_with(&["put", "kept", "--value-file", "-"], &big).await;
     let err = crate::offline::text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(2), "{err}");
     assert!(err.contains("VALUE_BYTES_MAX"), "{err}");
-    let whole = bench.run_with(&["put", "whole", "-"], &big[..1 << 20]).await;
+    let whole = bench.run_with(&["put", "whole", "--value-file", "-"], &big[..1 << 20]).await;
     assert!(whole.status.success(), "{whole:?}");
 
     let (_, err) = bench.expect(&["put", "kept", "2", "-k", "nowhere"], 1).await;

@@ -30,13 +30,14 @@ async fn counters_and_several_keys() {
     assert_eq!(batch["operations"][0]["expiresAtMs"].as_u64(), first);
     let (_, err) = bench.expect(&["increment", "rate", "--max", "1"], 8).await;
     assert!(err.contains("the counter expires in 3"), "{err}");
-    assert_eq!(expiry_after(&["increment", "rate", "--keep-ttl"]).await, first);
-    assert_eq!(expiry_after(&["batch", "increment rate --keep-ttl"]).await, first);
+    assert_eq!(expiry_after(&["increment", "rate"]).await, first);
+    assert_eq!(expiry_after(&["batch", "increment rate"]).await, first);
     assert_eq!(expiry_after(&["batch", "increment rate --ttl 2h"]).await, first);
     assert_eq!(expiry_after(&["put", "rate", "1", "--keep-ttl", "--if-present"]).await, first);
     assert_eq!(expiry_after(&["increment", "rate", "-1", "--min", "0"]).await, first);
     bench.expect(&["batch", "increment rate -1 --min 0"], 8).await;
     assert!(expiry_after(&["touch", "rate", "--ttl", "3h"]).await > first);
+    assert_eq!(expiry_after(&["increment", "rate", "--no-ttl"]).await, None);
     bench.expect(&["touch", "token", "--no-ttl"], 3).await;
     assert_eq!(bench.expect(&["put", "token", "once", "--replaced"], 0).await.0, "");
     assert_eq!(bench.expect(&["delete", "token", "--replaced"], 0).await.0, "once");
@@ -137,7 +138,8 @@ async fn any_key_and_value_survive_a_shell_script() {
     let bench = Fixture::start(1).await;
     std::fs::write(bench.home.path().join("notes"), "a private file").unwrap();
     // In the order and the encoding of a scan.
-    let rows = " a \t b \n-\t@notes\n--\t-\n--help\t--\n-k\t--ttl\n@notes\t\n\\xff\t\\x00\\n\\\\\n";
+    let rows = " a \t b \n-\t\\x40notes\n\\x2d-\t-\n\\x2d-help\t\\x2d-\n\\x2dk\t\\x2d-ttl\n\
+        \\x40notes\t\n\\xff\t\\x00\\n\\\\\n";
     let script = r#"
         put_all() {
             while IFS=$'\t' read -r key value; do
@@ -146,10 +148,10 @@ async fn any_key_and_value_survive_a_shell_script() {
         }
         "$0" keyspace create copy >/dev/null
         put_all default
-        "$0" put -- --help @missing && exit 1
         printf %s -- >dashes
-        "$0" put -- --help @dashes >/dev/null
-        "$0" put -- --help - <dashes >/dev/null
+        "$0" put --value-file dashes -- --help >/dev/null
+        "$0" put -- --help @notes && exit 1
+        "$0" put -- --help - <notes && exit 1
         "$0" delete '\xff' >/dev/null
         "$0" scan | put_all copy
         "$0" get -- - | "$0" put -k copy --value-file - -- - >/dev/null
@@ -161,7 +163,7 @@ async fn any_key_and_value_survive_a_shell_script() {
     let done = finish(shell, rows.as_bytes()).await;
     assert_eq!(crate::offline::text(&done.stdout), rows, "{done:?}");
     let said = crate::offline::text(&done.stderr);
-    for note in ["nothing was written", "read from the file dashes", "add --encoding escape"] {
+    for note in ["nothing was written", "add --literal", "add --encoding escape"] {
         assert!(said.contains(note), "{said}");
     }
     bench.stop().await;

@@ -31,7 +31,11 @@ async fn delete_range_counts_deletes_and_resumes() {
 
     let (out, _) = bench.expect(&with(&["--prefix", "0/", "--atomic"]), 0).await;
     assert_eq!(out, "100 keys of keyspace orders deleted\n");
-    let (_, err) = bench.expect(&with(&["--start", "1/", "--atomic"]), 2).await;
+    for open in [["--start", "1/", "--yes"], ["--end", "1/", "--yes"], ["--prefix", "", "--yes"]] {
+        let (_, err) = bench.expect(&with(&open), 2).await;
+        assert!(err.contains("add --all"), "{err}");
+    }
+    let (_, err) = bench.expect(&with(&["--start", "1/", "--all", "--atomic"]), 2).await;
     assert!(err.contains("CROSS_ENTITY"), "{err}");
 
     let state = bench.home.path().join("state").display().to_string();

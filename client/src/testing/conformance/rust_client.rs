@@ -64,7 +64,8 @@ async fn call(client: &Client, request: Request) -> Result<Answer, Error> {
         Method::Increment => {
             let Operation { key, by, ttl, keep_ttl, .. } = request.operation;
             let increment = with!(kv.increment(key, by), timeout: timeout, ttl: ttl);
-            let increment = if keep_ttl { increment.keep_ttl() } else { increment };
+            let increment =
+                if keep_ttl || ttl.is_some() { increment } else { increment.clear_ttl() };
             Answer::Counter(increment.await?.value)
         }
         Method::Check => return Err(Error::invalid("a check must be part of a batch")),
@@ -134,8 +135,8 @@ fn batch_operation(operation: Operation) -> request::Operation {
     let operation = match method {
         Method::Put => request::Operation::put(key, value),
         Method::Delete => request::Operation::delete(key),
-        Method::Increment if keep_ttl => request::Operation::increment(key, by).keep_ttl(),
-        Method::Increment => request::Operation::increment(key, by),
+        Method::Increment if keep_ttl => request::Operation::increment(key, by),
+        Method::Increment => request::Operation::increment(key, by).clear_ttl(),
         Method::Check => request::Operation::check(key),
         method => panic!("{method:?} cannot be part of a batch"),
     };

@@ -28,7 +28,7 @@ impl Workload for Snapshots {
 
     async fn set_up(client: Client) -> Result<(), Error> {
         for name in KEYSPACES {
-            client.admin().create_keyspace(NewKeyspace::new(name)).await?;
+            crate::ring::create_keyspace(&client, NewKeyspace::new(name)).await?;
         }
         Ok(())
     }

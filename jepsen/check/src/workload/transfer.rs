@@ -152,6 +152,7 @@ impl Auditor {
                 self.bank.transact(body).await?;
             }
             1 => {
+                self.record("a multi-get", balances(self.bank.multi_get(accounts()).await?));
                 let snapshot = ring::snapshot(client).await?.keyspace(Transfers::NAME);
                 self.record("a snapshot", balances(snapshot.multi_get(accounts()).await?));
             }

@@ -134,6 +134,9 @@ impl AccessControl {
         warnings.extend(advice);
         let revision = result.policy.revision;
         let nodes = self.usage_of_nodes(&result.policy).await;
+        if let Change::Revoke(revoked) = &change {
+            change::check_revoked(&result.policy, revoked)?;
+        }
         let unreached = nodes.iter().filter(|node| node.revision < Some(revision));
         let unreached_nodes = unreached.map(|node| node.node).collect();
         Ok(v1::ChangePolicyResponse {

@@ -23,7 +23,7 @@ impl BackupControl {
     ) -> Result<v1::CreateBackupResponse, Fault> {
         let (sets_continuous, mut valid) =
             (request.sets_continuous, settings::validate(request.settings.unwrap_or_default())?);
-        let request = request.request;
+        let (request, accepts_plain) = (request.request, request.accept_plain);
         let backups = self.load_backups().await?;
         let backups = self.with_progress(&backups);
         let existing = backups.entries.get(&valid.settings.name);
@@ -47,7 +47,9 @@ impl BackupControl {
         settings::check_without(&added, &map.keyspaces, ring_id)?;
         let kept = existing.filter(|entry| entry.settings.continuous || !valid.settings.continuous);
         let created_ms = kept.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
-        let mut created_ms = self.check_bucket_on_nodes(&valid, request, created_ms).await?;
+        let may_be_plain = accepts_plain || existing.is_some_and(|entry| !entry.encrypted);
+        let mut created_ms =
+            self.check_bucket_on_nodes(&valid, request, created_ms, may_be_plain).await?;
         if kept.is_none() {
             created_ms = self.next_series_ms(ring, &valid.url.to_string(), created_ms).await?;
         }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_backup::BucketUrl;
+use bytes::Bytes;
+use coracle_backup::{BucketUrl, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Fault;
 use coracle_proto::{peer, v1};
@@ -108,6 +109,9 @@ impl BackupControl {
     /// Sets the holds, then records the version above which deltas have every change. It is at
     /// least `from`.
     async fn begin_chain(&self, entry: &Entry, from: u64) -> Result<Result<u64, Failure>, Fault> {
+        if let Err(failure) = self.put_sign_of_mount(entry).await {
+            return Ok(Err(failure));
+        }
         // Before a standby can exist. The nodes get the map with the holds.
         self.record_has_deltas().await?;
         self.renew_holds_on_nodes(entry).await?;
@@ -130,6 +134,23 @@ impl BackupControl {
         };
         self.change_backups(record).await?;
         Ok(Ok(version))
+    }
+
+    /// Puts the object without which no delta goes to a folder. Only a check of the nodes that
+    /// follows the put shows that it has not gone to this node's own disk.
+    async fn put_sign_of_mount(&self, entry: &Entry) -> Result<(), Failure> {
+        let bucket = self.open_bucket(entry).map_err(Failure::new)?;
+        let Some(map) = self.map.current().filter(|_| bucket.url().is_folder()) else {
+            return Ok(());
+        };
+        let sign = layout::sign_of_mount(&entry.series(map.cluster_id()));
+        bucket.put(&sign, Bytes::new()).await.map_err(|error| Failure::new(error.to_string()))?;
+        let checked = self.recheck_bucket(bucket.url(), entry).await;
+        if checked.is_err() {
+            // The next attempt checks again before any delta, so a leftover does no harm yet.
+            let _ = bucket.delete(&sign).await;
+        }
+        checked.map_err(|fault| Failure::new(fault.message))
     }
 
     /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would

@@ -35,12 +35,14 @@ const CHECKS_MAX: usize = 32;
 
 impl BackupControl {
     /// Checks a backup's URL in the series that was created at `created_ms`. Returns that time, or
-    /// the one of an earlier try of the same request.
+    /// the one of an earlier try of the same request. Unless it `may_be_plain`, it refuses an
+    /// encrypted node without a key for backups.
     pub(super) async fn check_bucket_on_nodes(
         &self,
         valid: &ValidSettings,
         request: u64,
         created_ms: u64,
+        may_be_plain: bool,
     ) -> Result<u64, Fault> {
         let (url, ring) = (&valid.url, &valid.settings.ring);
         let key = (url.to_string(), request);
@@ -54,7 +56,8 @@ impl BackupControl {
                     return Err(Fault::new(Reason::Overloaded, message));
                 }
                 None => {
-                    let result = self.new_check(ring, url, created_ms)?.run().boxed().shared();
+                    let check = Check { may_be_plain, ..self.new_check(ring, url, created_ms)? };
+                    let result = check.run().boxed().shared();
                     let check = BucketCheck { began: Instant::now(), created_ms, result };
                     checks.insert(key.clone(), check.clone());
                     check
@@ -97,6 +100,7 @@ impl BackupControl {
             series: layout::series(created_ms, map.cluster_id()),
             tag: self.records.new_request_id(),
             is_recheck: false,
+            may_be_plain: true,
         })
     }
 }
@@ -115,6 +119,8 @@ struct Check {
     tag: u64,
     /// Whether to ignore nodes that an attempt can do without, because their uploads would fail.
     is_recheck: bool,
+    /// Whether a node with an encrypted data directory may write in plain text.
+    may_be_plain: bool,
 }
 
 impl Check {
@@ -139,6 +145,14 @@ impl Check {
         writes.extend(join_all(rest.iter().map(|&node| self.ask(node, None))).await);
         let mut keys = Vec::new();
         for (&node, written) in self.nodes.iter().zip(writes) {
+            if !self.may_be_plain && matches!(&written, Ok(Some(it)) if it.lacks_key) {
+                let message = format!(
+                    "n{node} encrypts its data, but would write it to {} in plain text: restart \
+                     every node with backup.keys, or if the bucket encrypts, pass --accept-plain",
+                    self.url
+                );
+                return Err(Fault::new(Reason::Conflict, message));
+            }
             if written.is_ok() || !self.is_recheck {
                 keys.extend(written?.map(|checked| (node, checked.key_id)));
             }

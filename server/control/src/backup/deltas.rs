@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_backup::delta::{DeltaName, DeltaWriter, Logged, NewDelta, Series, State};
 use coracle_backup::{Bucket, Error, layout};
 use coracle_proto::peer::{DeltaChain, PartArc, WritePart};
@@ -54,8 +55,6 @@ struct Destination {
     writer: DeltaWriter,
     /// The state of the last delta that this task has put.
     state: Option<State>,
-    /// The last delta that this task has put or found.
-    last: Option<DeltaName>,
     cursors: Cursors,
     /// When the series last showed no other writer; `None` at first, and while it shows one.
     looked_at: Option<Instant>,
@@ -64,13 +63,9 @@ struct Destination {
 }
 
 impl Destination {
-    /// Returns an object that shows whether a folder is mounted, if there is one.
-    fn sign_of_mount(&self, entry: &Entry) -> Option<String> {
-        let sign = match entry.complete {
-            Some(_) => Some(layout::manifest(&layout::base(&self.series, entry.base_version()))),
-            None => self.last.map(|name| layout::delta(&self.series, name.from, name.to)),
-        };
-        sign.filter(|_| self.bucket.url().is_folder())
+    /// Returns the object that shows whether a folder is mounted; `None` for a cloud bucket.
+    fn sign_of_mount(&self) -> Option<String> {
+        self.bucket.url().is_folder().then(|| layout::sign_of_mount(&self.series))
     }
 }
 
@@ -102,7 +97,6 @@ impl BackupControl {
             series,
             writer,
             state: None,
-            last: None,
             cursors: Cursors::default(),
             looked_at: None,
             forecast: Forecast::FIRST,
@@ -189,7 +183,7 @@ impl BackupControl {
         }
         let put = self.put_delta(entry, to, &delta).await;
         let stored_bytes = put.inspect_err(|_| to.forecast.shorten(name))?;
-        (to.state, to.last) = (Some(delta.state), Some(name));
+        to.state = Some(delta.state);
         let record = |backups: &mut Backups| {
             if let Some(entry) = same_backup(backups, entry) {
                 chain::advance(&mut entry.chain, &next, name.to, stored_bytes);
@@ -225,7 +219,7 @@ impl BackupControl {
                 to: name.to,
                 arcs: part_arcs(&arcs, next),
                 key_id: self.uploader.keys().first_id().unwrap_or_default(),
-                must_find: to.sign_of_mount(entry).unwrap_or_default(),
+                must_find: to.sign_of_mount().unwrap_or_default(),
                 file_bytes: sizes.file,
                 delta_bytes_max: sizes.delta_max,
                 search_upto: fixed,
@@ -332,26 +326,22 @@ impl BackupControl {
     }
 
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.
-    async fn check_destination(&self, entry: &Entry, to: &mut Destination) -> Result<(), Fault> {
+    async fn check_destination(&self, entry: &Entry, to: &Destination) -> Result<(), Fault> {
         self.check_key(entry).map_err(unusable)?;
         let failed = |error| unusable(format!("the controller cannot write a delta: {error}"));
-        let missing = match to.sign_of_mount(entry) {
-            Some(sign) => {
-                let size = to.bucket.size(&sign).await.map_err(failed)?;
-                size.is_none().then(|| to.bucket.url().object(&sign))
-            }
-            // Another task has written the deltas so far.
-            None if to.bucket.url().is_folder() && entry.chain.cursor != entry.chain.began => {
-                let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
-                to.last = series.newest().await.map_err(failed)?;
-                to.last.is_none().then(|| format!("the deltas in {}", to.bucket.url()))
-            }
-            None => None,
-        };
-        let Some(missing) = missing else { return Ok(()) };
+        let Some(sign) = to.sign_of_mount() else { return Ok(()) };
+        if to.bucket.size(&sign).await.map_err(failed)?.is_some() {
+            return Ok(());
+        }
+        // A series of release 0.6.0 or an emptied one has no sign. A complete base shows the mount.
+        let manifest = layout::manifest(&layout::base(&to.series, entry.base_version()));
+        if to.bucket.size(&manifest).await.map_err(failed)?.is_some() {
+            return to.bucket.put(&sign, Bytes::new()).await.map_err(failed);
+        }
         Err(unusable(format!(
-            "the controller does not see {missing}: mount one shared file system there on all \
-             nodes, or after a removal: coracle backup now {}",
+            "the controller does not see {}: mount one shared file system there on all nodes, or \
+             after a removal: coracle backup now {}",
+            to.bucket.url().object(&sign),
             entry.settings.name
         )))
     }

@@ -172,7 +172,7 @@ impl Parts<'_> {
         if !self.bucket.url().is_folder() {
             return Ok(written);
         }
-        // The node's folder may be a copy, and before the first delta it cannot check its mount.
+        // The node's folder may be a copy.
         for file in &written.files {
             let (name, size) = (&file.object.name, file.object.size);
             if self.bucket.size(name).await.map_err(|error| error.to_string())? != Some(size) {

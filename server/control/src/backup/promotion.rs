@@ -27,6 +27,6 @@ impl BackupControl {
                            and would write in plain text: restart them with backup.keys";
             return Err(Fault::new(Reason::Conflict, message));
         }
-        self.check_bucket_on_nodes(&valid, 0, self.records.now_ms()).await.map(drop)
+        self.check_bucket_on_nodes(&valid, 0, self.records.now_ms(), !encrypted).await.map(drop)
     }
 }

@@ -187,6 +187,7 @@ fn start_uploader(host: Arc<Host>, exec: Arc<dyn Exec>, metrics: Arc<Metrics>) -
         dir: PathBuf::from("/backups"),
         allow: Vec::new(),
         keys: Keys::default(),
+        lacks_key: false,
         rate: 1 << 20,
         small_deltas: false,
         compare_rate: 1 << 20,

@@ -48,6 +48,8 @@ pub struct UploaderParts {
     pub allow: Vec<BucketUrl>,
     /// The keys in the files of `backup.keys`.
     pub keys: Keys,
+    /// Whether there are none although the data directory is encrypted.
+    pub lacks_key: bool,
     /// `backup.rate`, in bytes per second.
     pub rate: u64,
     /// `test.small_deltas`.

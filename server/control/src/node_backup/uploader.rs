@@ -151,8 +151,9 @@ impl Uploader {
     /// Checks that the settings allow a URL, then writes and reads the objects that `check` names.
     pub async fn check(&self, check: peer::CheckBucket) -> Result<peer::BucketChecked, String> {
         let key_id = self.env.parts.keys.first_id().unwrap_or_default();
+        let checked = peer::BucketChecked { key_id, lacks_key: self.env.parts.lacks_key };
         if check.url.is_empty() {
-            return Ok(peer::BucketChecked { key_id });
+            return Ok(checked);
         }
         let bucket = self.open(&check.url)?;
         if !check.write.is_empty() {
@@ -168,7 +169,7 @@ impl Uploader {
                 error => error.to_string(),
             })?;
         }
-        Ok(peer::BucketChecked { key_id })
+        Ok(checked)
     }
 
     /// Opens a bucket, if `backup.allow` covers its URL.

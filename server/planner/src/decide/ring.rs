@@ -80,7 +80,7 @@ pub fn of_new_keyspace(
     map: &v1::ShardMap,
     request: &v1::CreateKeyspaceRequest,
 ) -> Result<u64, String> {
-    let (ring, name) = (rings::find(map, &request.ring)?, &request.name);
+    let (ring, name) = (rings::requested(map, request)?, &request.name);
     let owns = |id: &u64| {
         OWN_KEYSPACES.iter().any(|base| feed_keys::is_name_in(base, rings::name(map, *id), name))
     };

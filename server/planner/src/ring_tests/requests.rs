@@ -120,7 +120,22 @@ fn the_keyspaces_of_queues_and_subscriptions_belong_to_their_ring() {
         )
         .ok()
     };
-    assert_eq!([ring_of("queues-us", "us"), ring_of("queues", "")], [Some(US), Some(DEFAULT)]);
+    assert_eq!(
+        [ring_of("queues-us", "us"), ring_of("queues", "default")],
+        [Some(US), Some(DEFAULT)]
+    );
     assert_eq!([ring_of("subscriptions-us", ""), ring_of("queues", "us")], [None, None]);
     assert_eq!(ring_of("queues-uk", "us"), Some(US), "no ring has that name");
+}
+
+#[test]
+fn with_several_rings_only_an_existing_keyspace_needs_no_name() {
+    let mut map = world().0.map;
+    let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
+    map.active_version = coracle_proto::formats::SAFE_DEFAULTS - 1;
+    assert_eq!(of_new_keyspace(&map, &request), Ok(DEFAULT), "during an upgrade");
+    map.active_version += 1;
+    assert!(of_new_keyspace(&map, &request).unwrap_err().contains("create orders --ring RING"));
+    map.keyspaces.push(v1::Keyspace { name: request.name.clone(), ring: US, ..Default::default() });
+    assert_eq!(of_new_keyspace(&map, &request), Ok(US));
 }

@@ -104,9 +104,6 @@ impl Retention {
         self.ask_backup_cursor.get_or_init(|| ask);
     }
 
-    /// SHIM
-    pub fn set_quota_check(&self, _: Arc<dyn Fn(u32) -> bool + Send + Sync>) {}
-
     fn rounds_of(&self, ring: RingId) -> Arc<Rounds> {
         self.rounds.lock().entry(ring).or_insert_with(|| Arc::new(Rounds::new(ring))).clone()
     }

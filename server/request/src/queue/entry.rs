@@ -45,8 +45,7 @@ impl Router {
         // With a wrong clock, the task might never come due.
         let checked = self.parts.clock.check();
         checked.map_err(|error| crate::error::from_group(None, META_SHARD, None, error))?;
-        let id = id.unwrap_or_else(|| self.parts.ids.issue(META_SHARD).id);
-        Ok((self.now_ms(), pushed_id(&id)))
+        Ok((self.now_ms(), pushed_id(&id.ok_or_else(crate::authorize::missing_request_id)?)))
     }
 
     /// Returns the first key of a queue, which shows that it was created or has tasks.

@@ -70,7 +70,8 @@ async fn delete_call(
     resume_token: bytes::Bytes,
 ) -> Result<v1::DeleteRangeResponse, Fault> {
     let keyspace = keyspace.to_owned();
-    let request = v1::DeleteRangeRequest { keyspace, resume_token, ..Default::default() };
+    let request =
+        v1::DeleteRangeRequest { keyspace, resume_token, all: true, ..Default::default() };
     let ctx = RequestContext::client(None);
     let mut delete = DeleteRange::begin(node.router.clone(), request, ctx).await?;
     let mut last = None;
@@ -288,7 +289,8 @@ async fn closing_ends_scans_and_delete_ranges_and_refuses_their_tokens() {
     let resume_token = reading.next_page().await.unwrap().unwrap().resume_token;
     assert!(reading.prefetch().await);
     let token = delete_call(&nodes.one, "", Default::default()).await.unwrap().resume_token;
-    let steps = v1::DeleteRangeRequest { resume_token: token.clone(), ..Default::default() };
+    let steps =
+        v1::DeleteRangeRequest { resume_token: token.clone(), all: true, ..Default::default() };
     let mut deleting = DeleteRange::begin(router.clone(), steps, ctx).await.unwrap();
 
     install(&nodes, &fenced(2, 7));
@@ -312,8 +314,11 @@ async fn pins_and_the_cleanup_need_no_fence() {
     let (route, until_ms) = (Some(v1::Route { shard: 3, shard_epoch: 0 }), router.now_ms() + 9_000);
     let pin = v1::PinVersionRequest { route, version, until_ms, ..Default::default() };
     router.execute(Operation::PinVersion(pin), &ctx).await.unwrap();
-    let mut request =
-        v1::DeleteRangeRequest { keyspace: "_deleted-2".to_owned(), ..Default::default() };
+    let mut request = v1::DeleteRangeRequest {
+        keyspace: "_deleted-2".to_owned(),
+        all: true,
+        ..Default::default()
+    };
     for is_last in [false, true] {
         let mut cleanup = DeleteRange::begin(router.clone(), request.clone(), ctx).await.unwrap();
         let progress = cleanup.next_round().await.unwrap().unwrap();
@@ -387,6 +392,7 @@ async fn a_restored_keyspace_refuses_ids_that_its_backup_may_hold() {
         prefix: "row/".into(),
         atomic: true,
         request_id: id(from_ms - 1),
+        all: true,
         ..Default::default()
     };
     for late in [Operation::Put(write(from_ms - 1)), Operation::DeleteRange(range)] {

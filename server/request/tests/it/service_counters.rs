@@ -1,18 +1,23 @@
 //! Tests increments that keep a TTL, and the small operations: the active version that they need,
-//! and full disks.
+//! full disks, and request ids.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, v1};
+use coracle_server_request::context::RequestContext;
 
-use crate::service_harness::{Nodes, get, key_on, shard_map};
+use crate::service_harness::{Nodes, get, key_on, put, shard_map};
 
 fn increment(key: &str, ttl_ms: u64) -> Operation {
-    let increment = v1::IncrementKeepTtlOperation { by: 1, ttl_ms };
-    let kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
+    write(key, Kind::IncrementKeepTtl(v1::IncrementKeepTtlOperation { by: 1, ttl_ms }))
+}
+
+fn write(key: &str, kind: Kind) -> Operation {
+    let kind = Some(kind);
     let operations = vec![v1::Operation { key: key.to_owned().into(), condition: None, kind }];
     Operation::Write(v1::WriteRequest { operations, ..Default::default() })
 }
@@ -44,7 +49,6 @@ async fn node_that_proposes_needs_the_active_version() {
 
 #[tokio::test(start_paused = true)]
 async fn small_operations_need_the_active_version() {
-    use v1::operation::Kind;
     let nodes = Nodes::start().await;
     let if_present = Some(v1::Condition { kind: Some(v1::condition::Kind::IfPresent(true)) });
     let cases = [
@@ -81,8 +85,38 @@ async fn counter_keeps_its_expiry_and_needs_disk_space() {
     nodes.clock.advance(Duration::from_secs(10));
     let second = count().await;
     assert_eq!((&second.value[..], second.expires_at_ms), (&b"2"[..], first.expires_at_ms));
+    let by = v1::IncrementOperation { by: 1 };
+    for (kind, expiry) in
+        [(Kind::Increment(by), first.expires_at_ms), (Kind::IncrementClearTtl(by), 0)]
+    {
+        node.execute(write(&key, kind)).await.unwrap();
+        assert_eq!(node.get(get(&key)).await.unwrap().entry.unwrap().expires_at_ms, expiry);
+    }
 
     node.gate.0.store(true, Ordering::SeqCst);
     assert_eq!(node.execute(increment(&key, 0)).await.unwrap_err().reason, Reason::DiskFull);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_a_retry_would_falsify_needs_a_request_id() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let serve = async |operation| {
+        let ctx = RequestContext::client(None);
+        nodes.one.router.admit_and_execute(0, Some(operation), &ctx).await.map(drop)
+    };
+    let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+    let take = v1::queue_request::Kind::Take(v1::TakeRequest::default());
+    for operation in [
+        increment(&key, 0),
+        write(&key, Kind::Get(Default::default())),
+        Operation::Put(v1::PutRequest { condition, ..put(&key, "1") }),
+        Operation::Queue(v1::QueueRequest { route: None, kind: Some(take) }),
+    ] {
+        let fault = serve(operation).await.unwrap_err();
+        assert!(fault.reason == Reason::InvalidArgument && fault.message.contains("request_id"));
+    }
+    assert_eq!(nodes.one.value(&key).await, None);
+    serve(write(&key, Kind::Put(Default::default()))).await.unwrap();
     nodes.stop().await;
 }

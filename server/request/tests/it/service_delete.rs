@@ -21,12 +21,12 @@ use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, unti
 
 fn range(start: &str, end: &str) -> v1::DeleteRangeRequest {
     let (start, end) = (start.to_owned().into(), end.to_owned().into());
-    v1::DeleteRangeRequest { start, end, ..Default::default() }
+    v1::DeleteRangeRequest { start, end, all: true, ..Default::default() }
 }
 
 fn within(entity: &str) -> v1::DeleteRangeRequest {
     let (keyspace, prefix) = ("rows".to_owned(), entity.to_owned().into());
-    v1::DeleteRangeRequest { keyspace, prefix, atomic: true, ..Default::default() }
+    v1::DeleteRangeRequest { keyspace, prefix, atomic: true, all: true, ..Default::default() }
 }
 
 async fn begin(node: &Node, request: &v1::DeleteRangeRequest) -> Result<DeleteRange, Fault> {
@@ -514,5 +514,20 @@ async fn unread_stream_holds_no_resources() {
     let fault = stream.next().await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::DeadlineNotApplied, Outcome::Unknown));
     assert_eq!(stream.next().await.unwrap(), None);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_range_needs_all_once_the_upgrade_is_finalized() {
+    let nodes = Nodes::start_at(coracle_proto::formats::ROUNDS).await;
+    let unnamed = |start, end| v1::DeleteRangeRequest { all: false, ..range(start, end) };
+    begun(&nodes.one, unnamed("", "")).await.unwrap();
+    nodes.one.map.update_from_proto(&shard_map(2)).unwrap();
+    for (start, end) in [("", ""), ("a", ""), ("", "b")] {
+        let fault = begun(&nodes.one, unnamed(start, end)).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::InvalidArgument, "{fault}");
+        begun(&nodes.one, range(start, end)).await.unwrap();
+    }
+    begun(&nodes.one, unnamed("a", "b")).await.unwrap();
     nodes.stop().await;
 }

@@ -41,7 +41,7 @@ async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     let resume_token = first.next_round().await.unwrap().unwrap().resume_token;
 
     *nodes.net.reject_next.lock() = Some(Reason::UnknownKeyspace);
-    let request = v1::DeleteRangeRequest { resume_token, ..Default::default() };
+    let request = v1::DeleteRangeRequest { resume_token, all: true, ..Default::default() };
     let fault = begin(request).await.unwrap().next_round().await.unwrap_err();
     assert_eq!(nodes.one.value(&key).await, None, "the other shards applied their steps");
     assert_eq!((fault.reason, fault.outcome), (Reason::UnknownKeyspace, Outcome::Unknown));
@@ -78,7 +78,8 @@ async fn a_token_of_a_keyspace_that_is_newer_than_the_map_is_a_stale_route() {
     scan.resume_token = ScanToken::begin(&scan, KeyspaceId(3), 0).encode();
     assert_eq!(pages(&nodes.one, scan.clone()).await.unwrap_err().reason, Reason::StaleRoute);
 
-    let mut delete = v1::DeleteRangeRequest { keyspace: "rows".to_owned(), ..Default::default() };
+    let mut delete =
+        v1::DeleteRangeRequest { keyspace: "rows".to_owned(), all: true, ..Default::default() };
     let token = DeleteToken { version: 1, ..DeleteToken::begin(&delete, KeyspaceId(3)) };
     delete.resume_token = token.encode();
     let begun = DeleteRange::begin(nodes.one.router.clone(), delete, RequestContext::client(None));

@@ -10,6 +10,7 @@ use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::command::{self, Action, Change, Entity, RequestId, Step};
 use coracle_raft::group::Group;
@@ -206,5 +207,49 @@ async fn a_snapshot_outwaits_a_lock_that_a_get_gives_up_on() {
         pending.resolve(pending.lock.version + 1).await;
         assert!(snapshot.await.unwrap() > pending.lock.version);
     }
+    nodes.stop().await;
+}
+
+/// Reads the keys of these shards through node one. Returns their values, and the versions at which
+/// they hold.
+async fn batch_get(nodes: &Nodes, shards: [u64; 2]) -> (Vec<bytes::Bytes>, v1::VersionSpan) {
+    let keys = shards.map(|shard| key_on(shard).into()).into();
+    let request = Operation::BatchGet(v1::BatchGetRequest { keys, ..Default::default() });
+    let Ok(Answer::BatchGet(found)) = nodes.one.execute(request).await else { panic!("no answer") };
+    let values = found.items.into_iter().map(|item| item.entry.unwrap().value);
+    (values.collect(), found.versions.unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_get_reads_a_shard_again_that_was_written_while_another_was_locked() {
+    let nodes = Nodes::start().await;
+    write(&nodes.one, 1, "old").await;
+    write(&nodes.two, 3, "old").await;
+    let pending = Pending::prepare(&nodes).await;
+    let mut reading = Box::pin(batch_get(&nodes, [1, 3]));
+    timeout(PAUSE, &mut reading).await.unwrap_err();
+    nodes.clock.advance(PAUSE);
+    let committed = write(&nodes.one, 1, "new").await;
+    pending.resolve(committed).await;
+    let (values, versions) = reading.await;
+    assert_eq!(values, ["new", "new"]);
+    assert_eq!(versions.first, committed);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_get_brings_a_quiet_shard_to_its_version_once() {
+    let nodes = Nodes::start().await;
+    write(&nodes.one, 1, "early").await;
+    nodes.clock.advance(Duration::from_secs(100));
+    let late = write(&nodes.two, 3, "late").await;
+    // The first shard's history begins after that write once it logs anything.
+    nodes.clock.advance(Duration::from_secs(100));
+    assert_eq!(batch_get(&nodes, [1, 3]).await.0, ["early", "late"]);
+    let quiet = nodes.one.host.group(ShardId(1)).unwrap();
+    let clock = quiet.clock();
+    nodes.clock.advance(Duration::from_secs(100));
+    let (_, versions) = batch_get(&nodes, [1, 3]).await;
+    assert_eq!((versions.first, quiet.clock()), (late, clock));
     nodes.stop().await;
 }

@@ -105,7 +105,8 @@ async fn every_call_stays_in_the_ring_of_its_keyspace() {
 
         let scan = v1::ScanRequest { keyspace: USERS.to_owned(), ..Default::default() };
         assert_eq!(keys(&pages(node, scan.clone()).await.unwrap()).len(), 4);
-        let mut range = v1::DeleteRangeRequest { keyspace: USERS.to_owned(), ..Default::default() };
+        let mut range =
+            v1::DeleteRangeRequest { keyspace: USERS.to_owned(), all: true, ..Default::default() };
         // The first call only returns a token, and the second deletes.
         for _ in 0..2 {
             let (router, ctx) = (node.router.clone(), RequestContext::client(None));

@@ -2,6 +2,7 @@
 //! is idempotent.
 
 mod advice;
+mod revoke;
 mod settings;
 mod update;
 
@@ -14,10 +15,11 @@ use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, AccessMode, Role};
 use prost::Message;
 
-use super::grant::{ALL_KEYSPACES, Keys, Need, explain, id_of, role_name};
+use super::grant::{ALL_KEYSPACES, Keys, Need, id_of, role_name};
 use super::principal::{self, quoted};
 use crate::jwt;
 
+pub use revoke::check_revoked;
 pub use settings::settings;
 
 /// Maximum length of the name of a token or limit, which appears in metrics and logs.
@@ -28,7 +30,7 @@ const REVOKED_NAMES_BYTES_MAX: usize = 256;
 /// Returns the keyspace references of a change, which the caller must resolve.
 pub fn keyspaces_mut(change: &mut Change) -> Vec<&mut Option<v1::KeyspaceRef>> {
     match change {
-        Change::Grant(grants) | Change::Revoke(grants) => {
+        Change::Grant(grants) | Change::Revoke(grants) | Change::RevokeExactly(grants) => {
             grants.grants.iter_mut().map(|grant| &mut grant.keyspace).collect()
         }
         Change::SetLimit(limit) => vec![&mut limit.keyspace],
@@ -49,7 +51,9 @@ pub fn needs<'a>(change: &'a Change, policy: &'a v1::Policy) -> Vec<Need<'a>> {
         {
             vec![Need::cluster(Role::Admin)]
         }
-        Change::Grant(grants) | Change::Revoke(grants) if !grants.grants.is_empty() => {
+        Change::Grant(grants) | Change::Revoke(grants) | Change::RevokeExactly(grants)
+            if !grants.grants.is_empty() =>
+        {
             grants.grants.iter().map(|grant| admin(&grant.keyspace, &grant.prefix[..])).collect()
         }
         Change::SetLimit(limit) => vec![admin(&limit.keyspace, b"")],
@@ -73,10 +77,12 @@ fn need<'a>(role: Role, keyspace: &'a Option<v1::KeyspaceRef>, prefix: &'a [u8])
 /// Validates a change whose keyspaces are resolved, independently of the policy.
 pub fn check(change: &Change) -> Result<(), Fault> {
     let checked = match change {
-        Change::Grant(grants) | Change::Revoke(grants) => match grants.grants.len() {
-            1..=GRANTS_MAX => grants.grants.iter().try_for_each(check_grant),
-            count => Err(format!("a change has 1 to {GRANTS_MAX} grants, not {count}")),
-        },
+        Change::Grant(grants) | Change::Revoke(grants) | Change::RevokeExactly(grants) => {
+            match grants.grants.len() {
+                1..=GRANTS_MAX => grants.grants.iter().try_for_each(check_grant),
+                count => Err(format!("a change has 1 to {GRANTS_MAX} grants, not {count}")),
+            }
+        }
         Change::Mode(mode) => match AccessMode::try_from(*mode) {
             Ok(AccessMode::Unspecified) | Err(_) => {
                 Err("the mode must be open, observe or enforced".to_owned())
@@ -206,7 +212,11 @@ fn edit(
 ) -> Result<Vec<String>, Fault> {
     match change {
         Change::Grant(grants) => return Ok(add_grants(policy, &grants.grants)),
-        Change::Revoke(grants) => return Ok(remove_grants(policy, &grants.grants)),
+        Change::Revoke(grants) => {
+            policy.grants.retain(|grant| !revoke::is_within(grant, grants));
+            return Ok(mode_warning(policy));
+        }
+        Change::RevokeExactly(grants) => policy.grants.retain(|it| !grants.grants.contains(it)),
         Change::Mode(mode) => policy.mode = *mode,
         Change::AddToken(token) => add_token(policy, token, circumstances.now_ms)?,
         Change::RemoveToken(name) => {
@@ -279,34 +289,16 @@ fn add_grants(policy: &mut v1::Policy, grants: &[v1::Grant]) -> Vec<String> {
     for grant in grants {
         replace(&mut policy.grants, grant.clone(), |other| other == grant);
     }
-    let mut warnings = Vec::new();
-    if policy.mode() != AccessMode::Enforced {
-        warnings.push("grants restrict nothing until: coracle access mode enforced".to_owned());
-    }
+    let mut warnings = mode_warning(policy);
     if grants.iter().any(|grant| grant.principal == principal::ANYONE) {
         warnings.push("anyone includes callers without a credential".to_owned());
     }
     warnings
 }
 
-/// Removes grants, and warns if others still allow the same.
-fn remove_grants(policy: &mut v1::Policy, grants: &[v1::Grant]) -> Vec<String> {
-    policy.grants.retain(|grant| !grants.contains(grant));
-    let remaining = |removed: &v1::Grant| {
-        let need = need(removed.role(), &removed.keyspace, &removed.prefix);
-        let is_within = |other: &&v1::Grant| {
-            (&other.principal, other.role, &other.keyspace)
-                == (&removed.principal, removed.role, &removed.keyspace)
-                && other.prefix.starts_with(&removed.prefix)
-        };
-        let wider = explain(&policy.grants, &removed.principal, &need).ok().flatten();
-        let other = wider.or_else(|| policy.grants.iter().find(is_within))?;
-        Some(format!("another grant still applies: {}", describe_grant(other)))
-    };
-    // Each search reads all grants, and a few warnings are enough.
-    let mut warnings: Vec<String> = grants.iter().take(8).filter_map(remaining).collect();
-    warnings.dedup();
-    warnings
+fn mode_warning(policy: &v1::Policy) -> Vec<String> {
+    let warning = "grants restrict nothing until: coracle access mode enforced";
+    Vec::from_iter((policy.mode() != AccessMode::Enforced).then(|| warning.to_owned()))
 }
 
 fn add_token(policy: &mut v1::Policy, token: &v1::Token, now_ms: u64) -> Result<(), Fault> {
@@ -391,6 +383,7 @@ pub fn describe(change: &Change) -> String {
     match change {
         Change::Grant(grants) => format!("grant {}", all(grants)),
         Change::Revoke(grants) => format!("revoke {}", all(grants)),
+        Change::RevokeExactly(grants) => format!("revoke exactly {}", all(grants)),
         Change::Mode(mode) => {
             format!("set {}", AccessMode::try_from(*mode).unwrap_or_default().as_str_name())
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::entity::successor;
+use coracle_proto::queue_keys::{NAME_MAX, check_name};
 use coracle_proto::v1::{self, Role};
 
 use super::principal;
@@ -45,8 +46,9 @@ impl Need<'_> {
         Need { role, keyspace, keyspace_name, keys: Keys::Prefix(b"") }
     }
 
-    /// Describes the lack of a grant, and the command that adds it. Names no key.
-    pub(super) fn refusal(&self, caller: &str) -> String {
+    /// Describes the lack of a grant, and the command that adds the narrowest one. Names no key, as
+    /// the audit log gets the text. `is_shared` marks a keyspace of queues or subscriptions.
+    pub(super) fn refusal(&self, caller: &str, is_shared: bool) -> String {
         let verb = match self.role {
             Role::Write => "write to",
             Role::Admin => "administer",
@@ -58,9 +60,32 @@ impl Need<'_> {
         };
         let (role, keyspace) = (role_name(self.role), principal::quoted(self.keyspace_name));
         let to = principal::quoted(caller);
+        let (Keys::One(start) | Keys::Prefix(start) | Keys::Range(start, _)) = self.keys;
+        let suffices = |prefix: &[u8]| Scope::new(self.role, prefix.to_vec().into()).covers(self);
+        let owner = start.split(|byte| *byte == b'/').next().map(String::from_utf8_lossy);
+        let owner = owner.filter(|name| is_shared && check_name("queue", name, NAME_MAX).is_ok());
+        let (prefix, hint) = match owner.map(|name| format!("{name}/")) {
+            Some(prefix) if suffices(prefix.as_bytes()) => (format!(" --prefix={prefix}"), ""),
+            _ if start.get(..1).is_some_and(suffices) => (
+                " --prefix PREFIX".to_owned(),
+                " (PREFIX begins the caller's keys, or is its lock's name; omit it for all keys)",
+            ),
+            _ => (String::new(), ""),
+        };
         format!(
-            "{caller} may not {verb} {object}: coracle access grant {role} {keyspace} --to {to}"
+            "{caller} may not {verb} {object}: coracle access grant {role} {keyspace}{prefix} --to \
+             {to}{hint}"
         )
+    }
+}
+
+/// Returns whether a grant of the role `has` gives the role `needs`.
+pub(super) fn includes(has: Role, needs: Role) -> bool {
+    match (has, needs) {
+        // A role of a later version allows nothing here.
+        (Role::Unspecified, _) => false,
+        (Role::Admin, _) | (Role::Scan, Role::Read) | (Role::Operate, Role::Monitor) => true,
+        _ => has == needs,
     }
 }
 
@@ -91,18 +116,16 @@ struct Scope {
 }
 
 impl Scope {
+    fn new(role: Role, prefix: Bytes) -> Scope {
+        Scope { role, end: successor(&prefix), prefix }
+    }
+
     fn of(grant: &v1::Grant) -> Scope {
-        Scope { role: grant.role(), prefix: grant.prefix.clone(), end: successor(&grant.prefix) }
+        Scope::new(grant.role(), grant.prefix.clone())
     }
 
     fn covers(&self, need: &Need<'_>) -> bool {
-        let has_role = match (self.role, need.role) {
-            // A role of a later version allows nothing here.
-            (Role::Unspecified, _) => false,
-            (Role::Admin, _) | (Role::Scan, Role::Read) | (Role::Operate, Role::Monitor) => true,
-            (has, needs) => has == needs,
-        };
-        has_role
+        includes(self.role, need.role)
             && match need.keys {
                 Keys::One(key) | Keys::Prefix(key) => key.starts_with(&self.prefix),
                 Keys::Range(start, end) => {

@@ -34,7 +34,7 @@ impl Subject<'_> {
             keys: Vec::new(),
             detail,
             error: error.map(|fault| fault.reason.as_str()),
-            is_uncertain: error.is_some_and(|fault| fault.outcome == Outcome::Unknown),
+            is_uncertain: error.is_some_and(|fault| fault.outcome != Outcome::NotApplied),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use coracle_proto::credentials::Sha256;
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, is_name_in};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1::{self, AccessMode, Role};
@@ -128,10 +129,15 @@ impl Rights {
     }
 
     fn refusal(&self, need: &Need<'_>) -> Fault {
-        match self.credential.principals.is_empty() {
-            true => Fault::new(Reason::Unauthenticated, NO_CREDENTIAL),
-            false => Fault::new(Reason::NotAllowed, need.refusal(self.credential.name())),
+        if self.credential.principals.is_empty() {
+            return Fault::new(Reason::Unauthenticated, NO_CREDENTIAL);
         }
+        let is_in = |ring: &str| {
+            [QUEUES, SUBSCRIPTIONS].iter().any(|it| is_name_in(it, ring, need.keyspace_name))
+        };
+        let is_shared =
+            self.map.current().is_some_and(|map| map.rings().any(|it| is_in(it.name())));
+        Fault::new(Reason::NotAllowed, need.refusal(self.credential.name(), is_shared))
     }
 
     fn subject<'a>(&'a self, action: &'static str, keyspace: Option<&'a str>) -> Subject<'a> {

@@ -206,6 +206,11 @@ impl Access {
         self.current.load().prepared.policy.clone()
     }
 
+    /// Returns whether the policy in force is the cluster's latest as far as this node knows.
+    pub(super) fn has_policy(&self) -> bool {
+        self.current.load().is_received
+    }
+
     /// Returns the mode in force.
     pub fn mode(&self) -> AccessMode {
         self.current.load().prepared.mode()

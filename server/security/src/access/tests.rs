@@ -133,6 +133,8 @@ async fn protection_and_mode_decide_who_is_served() {
         let channels = [Channel::plain(), Channel::encrypted(None), other, app, node];
         let served = channels.map(|channel| read(&access, channel, None));
         assert_eq!(served, expected, "{protection:?}, {mode:?}");
+        let is_reported = access.warnings().iter().any(|it| it.name == "grants_ignored");
+        assert_eq!(is_reported, protection.requires_tls() && mode != AccessMode::Enforced);
         let invalid = Channel::encrypted(Some(Err("unknown CA".to_owned())));
         assert_eq!(read(&access, invalid, None), unknown);
     }

@@ -79,6 +79,14 @@ impl Access {
                 "restart it without --insecure",
             ));
         }
+        if self.parts.protection.requires_tls()
+            && self.has_policy()
+            && self.mode() != AccessMode::Enforced
+        {
+            let detail = "the access mode is not enforced, so every credential may use all data";
+            let next = "coracle access mode enforced";
+            warnings.push(warning("grants_ignored", detail.to_owned(), next));
+        }
         warnings
     }
 

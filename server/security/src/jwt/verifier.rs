@@ -16,8 +16,8 @@ const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
 /// not tried, so an issuer with more keys must name them by `kid`.
 const KEYS_TRIED_MAX: usize = 8;
 
-/// Maximum principals of a token, each of which is matched against all grants. Further ones are
-/// dropped, which only removes access.
+/// Maximum principals of a token, each of which is matched against all grants. A token with more
+/// is refused, because a limit may bind any of them.
 const PRINCIPALS_MAX: usize = 256;
 
 /// Maximum characters of a token's unverified text in an error. The rest is cut off.
@@ -96,7 +96,7 @@ impl Verifier {
             .collect::<Option<Vec<String>>>()
             .ok_or_else(|| invalid("has a \"sub\" that is too long or has control characters"))?;
         for issuer in signers {
-            issuer.add_listed_claims(&token.payload, &mut principals);
+            issuer.add_listed_claims(&token.payload, &mut principals)?;
         }
         Ok(Claims { principals, expires_at_ms })
     }
@@ -202,7 +202,11 @@ impl TrustedIssuer {
         (is_plain && principal.len() <= PRINCIPAL_BYTES_MAX).then_some(principal)
     }
 
-    fn add_listed_claims(&self, payload: &Object, principals: &mut Vec<String>) {
+    fn add_listed_claims(
+        &self,
+        payload: &Object,
+        principals: &mut Vec<String>,
+    ) -> Result<(), JwtError> {
         for claim in &self.claims {
             let found = find_claim(payload, claim);
             let mut values = found.map(claim_values).unwrap_or_default();
@@ -213,14 +217,20 @@ impl TrustedIssuer {
                 values.extend(scopes.split(' ').map(str::to_owned));
             }
             for principal in values.iter().filter_map(|value| self.principal(claim, value)) {
-                if principals.len() >= PRINCIPALS_MAX {
-                    return;
-                }
                 if !principals.contains(&principal) {
                     principals.push(principal);
                 }
+                if principals.len() > PRINCIPALS_MAX {
+                    return Err(invalid(format!(
+                        "has more than {PRINCIPALS_MAX} principals; let the issuer put fewer values \
+                         in the claim {}, or drop that --claim: coracle access issuer set {}",
+                        quote(claim),
+                        self.name
+                    )));
+                }
             }
         }
+        Ok(())
     }
 }
 

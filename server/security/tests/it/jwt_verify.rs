@@ -184,8 +184,10 @@ fn listed_claims_become_principals() {
     let principals = verify_payload(&claims, changes).unwrap().principals;
     assert_eq!(principals, expected.map(|rest| format!("jwt:k8s:{rest}")));
 
-    let groups: Vec<String> = (0..400).map(|group| group.to_string()).collect();
-    let principals = verify_payload(&["groups"], json!({"groups": groups})).unwrap().principals;
+    let groups: Vec<String> = (0..256).map(|group| group.to_string()).collect();
+    assert_invalid(verify_payload(&["groups"], json!({"groups": groups})), "more than 256");
+    let principals =
+        verify_payload(&["groups"], json!({"groups": groups[1..]})).unwrap().principals;
     assert_eq!((principals.len(), principals[0].as_str()), (256, "jwt:k8s:sub=ann"));
 }
 

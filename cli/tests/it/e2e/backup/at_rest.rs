@@ -126,8 +126,10 @@ async fn marked_data_is_found_only_on_the_plain_node() {
     let (left, right) = pair.unwrap();
     site.expect(&format!("shard merge {} {} --wait --timeout 50s", left["id"], right["id"]), 0)
         .await;
-    let (_, notes) = site.expect(&format!("backup create main --to {}", site.bucket), 0).await;
-    assert!(notes.contains("backup main holds it in plain text"), "{notes}");
+    let (_, refusal) = site.expect(&format!("backup create main --to {}", site.bucket), 8).await;
+    assert!(refusal.contains("in plain text"), "{refusal}");
+    site.back_up(" --accept-plain").await;
+    site.expect("backup now main", 0).await;
     assert!(site.backed_up(&format!("-k {keyspace}")).await == written);
 
     let (table, _) = site.expect("node ls", 0).await;

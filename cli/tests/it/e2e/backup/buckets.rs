@@ -64,7 +64,8 @@ async fn a_schedule_prunes_old_bases(site: &Site) {
     let is_recorded = async || site.items("backup status").await[0]["prunedMs"].is_u64();
     until("the status shows the pruning", TIMEOUT, is_recorded).await;
 
-    site.expect("backup end main", 0).await;
+    site.expect("backup end main", 2).await;
+    site.expect("backup end main --yes", 0).await;
     assert!(site.items("backup status").await.is_empty());
     site.expect(&format!("backup verify {}", site.url), 0).await;
     site.backed_up("-k default").await.assert_equals(&live);

@@ -111,7 +111,7 @@ async fn observe(cluster: &Cluster) {
 
     let observed = json!({"coracle.kind": "would_refuse", "user.name": "cert:checkout"});
     for role in ["write", "read"] {
-        let next = format!("coracle access grant {role} shop --to cert:checkout");
+        let next = format!("coracle access grant {role} shop --prefix PREFIX --to cert:checkout");
         logged(cluster, &observed, &next).await;
     }
     cluster.admin("access mode enforced").await;
@@ -183,12 +183,18 @@ async fn successor(cluster: &Cluster) {
 }
 
 async fn acts(cluster: &Cluster) {
+    let left = ["admin shop --prefix user/ --to cert:checkout", "the change was applied"];
+    cluster.expect(NODE, "access revoke write shop --from cert:checkout", 8, &left).await;
+    cluster.admin("access revoke read shop --from cert:checkout --exact").await;
+    let removed = ["was: admin shop --prefix user/ --to cert:checkout; admin shop --to"];
+    cluster.expect(NODE, "access revoke admin,write shop --from cert:checkout", 0, &removed).await;
+    cluster.admin("cert client stolen").await;
+    cluster.expect(NODE, "cert revoke stolen.pem", 0, &["cert revoke stolen.previous.pem"]).await;
     for line in [
-        "access revoke write shop --from cert:checkout",
         "access token rm ci",
         "limit set batch --ops 500",
         "limit rm batch",
-        "cert revoke stolen.pem",
+        "cert revoke stolen.previous.pem",
         "keyspace set shop --history 5m",
         "keyspace delete shop --yes",
     ] {

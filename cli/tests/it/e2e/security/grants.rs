@@ -126,7 +126,8 @@ fn increment(key: &str) -> v1::Operation {
 }
 
 async fn batch(wire: &Wire, operations: Vec<v1::Operation>) -> Result<v1::WriteResponse, Fault> {
-    let request = v1::WriteRequest { keyspace: "shop".into(), operations, ..Default::default() };
+    let (keyspace, request_id) = ("shop".into(), wire::new_id());
+    let request = v1::WriteRequest { keyspace, operations, request_id, route: None };
     wire.call("KvService/Write", &request).await
 }
 
@@ -216,7 +217,8 @@ async fn forged_resume_tokens(checkout: &Wire, node: &Wire) {
 
 async fn allowed_writes(checkout: &Wire, writer: &Wire) {
     assert!(batch(writer, vec![put("user/public/a"), put("user/public/b")]).await.unwrap().applied);
-    let put_if = v1::PutRequest { condition: condition(), ..wire::put("user/public/a", "other") };
+    let (condition, request_id) = (condition(), wire::new_id());
+    let put_if = v1::PutRequest { condition, request_id, ..wire::put("user/public/a", "other") };
     let failed: v1::PutResponse = checkout.call("KvService/Put", &put_if).await.unwrap();
     assert_eq!(failed.current.unwrap().value, "new");
     let parts = vec![check("user/public/none"), increment("user/public/count")];
@@ -250,8 +252,10 @@ async fn delete_ranges(cluster: &Cluster) {
     cluster.wire(1, WRITER).call::<()>("KvService/DeleteRange", &range).await.unwrap();
     // The client library must not need more than the grant for the steps of a range.
     cluster.expect(CHECKOUT, "scan -k shop --prefix order-", 0, &ORDERS).await;
-    cluster.expect(WRITER, "delete-range -k shop --prefix order", DENIED, &[]).await;
-    cluster.expect(WRITER, "delete-range -k shop --prefix order-", 0, &[]).await;
+    cluster.expect(CHECKOUT, "delete-range -k shop --prefix order", DENIED, &[]).await;
+    // The tokens of the steps would show the names of keys.
+    cluster.expect(WRITER, "delete-range -k shop --prefix order-", DENIED, &["scan"]).await;
+    cluster.expect(CHECKOUT, "delete-range -k shop --prefix order-", 0, &[]).await;
     assert_eq!(keys(cluster.wire(2, NODE).scan(&wire::scan("")).await.unwrap()), HIDDEN);
 }
 

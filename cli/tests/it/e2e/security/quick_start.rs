@@ -70,7 +70,7 @@ async fn initialize(cluster: &Cluster) {
 }
 
 async fn grant(cluster: &Cluster) {
-    let next = ["NOT_ALLOWED", "coracle access grant write default --to cert:checkout"];
+    let next = ["NOT_ALLOWED", "access grant write default --prefix PREFIX --to cert:checkout"];
     cluster.expect(CHECKOUT, "put order/1 paid", DENIED, &next).await;
     let line = "access grant read,write default --prefix order/ --to cert:checkout";
     cluster.expect(CHECKOUT, line, DENIED, &["--credentials node.pem"]).await;

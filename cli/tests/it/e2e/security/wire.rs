@@ -269,12 +269,23 @@ pub(super) fn delete_range(prefix: &str) -> v1::DeleteRangeRequest {
     v1::DeleteRangeRequest { keyspace, prefix, atomic: true, ..Default::default() }
 }
 
+/// Returns a request id that no other write has.
+pub(super) fn new_id() -> Option<v1::RequestId> {
+    let birth = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    Some(v1::RequestId { client: rand::random(), sequence: 1, birth, lowest_unanswered: 1 })
+}
+
 pub(super) fn push(queue: &str, body: impl AsRef<[u8]>) -> v1::PushRequest {
-    v1::PushRequest { queue: queue.into(), body: bytes(body), ..Default::default() }
+    v1::PushRequest {
+        queue: queue.into(),
+        body: bytes(body),
+        request_id: new_id(),
+        ..Default::default()
+    }
 }
 
 pub(super) fn take(queue: &str) -> v1::TakeRequest {
-    v1::TakeRequest { queue: queue.into(), ..Default::default() }
+    v1::TakeRequest { queue: queue.into(), request_id: new_id(), ..Default::default() }
 }
 
 /// Asserts that a request failed for `reason`, with a message that contains `cause`.

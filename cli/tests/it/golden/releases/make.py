@@ -94,7 +94,7 @@ def fill():
         # The last delta follows within seconds.
         time.sleep(15)
         expected["backup"] = state()
-        run("backup", "end", "main")
+        run("backup", "end", "main", *(["--yes"] if VERSION >= (0, 7) else []))
     if VERSION >= (0, 6):
         add_queue_and_restore()
     tables = set(HOME.rglob("data/**/*.sst"))

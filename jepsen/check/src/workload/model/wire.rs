@@ -79,9 +79,9 @@ fn operation(step: &Step) -> Operation {
         Change::Put(ref text, Ttl::Keep(ms)) => (Operation::put_keep_ttl(key, value(text)), ms),
         Change::Touch(ms) => (Operation::touch(key, ms.map(Duration::from_millis)), None),
         Change::Delete => (Operation::delete(key), None),
-        Change::Increment(by) => (Operation::increment(key, by), None),
+        Change::Increment(by) => (Operation::increment(key, by).clear_ttl(), None),
         Change::IncrementKeepTtl { by, ttl_ms, within: None } => {
-            (Operation::increment(key, by).keep_ttl(), ttl_ms)
+            (Operation::increment(key, by), ttl_ms)
         }
         Change::IncrementKeepTtl { by, ttl_ms, within: Some([min, max]) } => {
             (Operation::increment(key, by).within(min..=max), ttl_ms)
@@ -109,8 +109,8 @@ fn step_result(outcome: OperationOutcome) -> StepResult {
 
 pub(super) fn delete_range(keyspace: &Keyspace, bounds: &Bounds) -> DeleteRange {
     let delete = match &bounds.end {
-        Some(end) => keyspace.delete_range(key(&bounds.start)..key(end)),
-        None => keyspace.delete_range(key(&bounds.start)..),
+        Some(end) => keyspace.delete_range(key(&bounds.start)..key(end)).all(),
+        None => keyspace.delete_range(key(&bounds.start)..).all(),
     };
     delete.prefix(key(&bounds.prefix))
 }

@@ -93,7 +93,7 @@ impl Sample {
             testbed.operator.run(&format!("backup create {name} --to {folder}")).await?;
         }
         // The node must not touch the folder while it is damaged.
-        testbed.operator.run(&format!("backup end {name}")).await?;
+        testbed.operator.run(&format!("backup end {name} --yes")).await?;
         let url = format!("{folder}/{name}");
         let source =
             if keys.is_empty() { url.clone() } else { format!("{url} --key-file {KEY_FILE}") };

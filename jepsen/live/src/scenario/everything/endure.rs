@@ -116,7 +116,9 @@ async fn start(mut operator: Operator, seed: u64) -> Result<Testbed<Extras>, Str
         "access mode enforced".to_owned(),
         format!("keyspace create {ORDERS}"),
         format!("limit set ample --keyspace {ORDERS} --stored 1GiB"),
-        format!("backup create main --to {bucket} --every 1m --keep 150s --continuous"),
+        format!(
+            "backup create main --to {bucket} --every 1m --keep 150s --continuous --accept-plain"
+        ),
     ];
     let extras = Extras { seed, bucket, load: None, standby: None, refusals: Vec::new() };
     let mut testbed = Testbed::start(operator, setup, extras).await?;

@@ -110,7 +110,7 @@ impl Testbed<Extras> {
     /// Schedules the backup `main`, so often that bases meet every step.
     pub(super) async fn schedule_backup(&self) -> Result<(), String> {
         let bucket = &self.extras.bucket;
-        let schedule = "--every 10s --keep 1m --continuous";
+        let schedule = "--every 10s --keep 1m --continuous --accept-plain";
         self.operator.run(&format!("backup create main --to {bucket} {schedule}")).await
     }
 

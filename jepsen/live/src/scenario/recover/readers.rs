@@ -51,7 +51,8 @@ impl Readers {
         }
         let bucket = testbed.operator.file("bucket").display().to_string();
         std::fs::create_dir_all(&bucket).map_err(|error| format!("{bucket}: {error}"))?;
-        testbed.operator.run(&format!("backup create main --to {bucket} --continuous")).await?;
+        let create = format!("backup create main --to {bucket} --continuous --accept-plain");
+        testbed.operator.run(&create).await?;
         Ok(Readers { running: Consumer::start(client, RUNNING), bucket })
     }
 

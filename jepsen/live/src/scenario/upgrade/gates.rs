@@ -13,7 +13,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::queue_service_client::QueueServiceClient;
-use coracle_proto::v1::{FinalizeUpgradeRequest, TakeRequest, WatchRequest};
+use coracle_proto::v1::{FinalizeUpgradeRequest, RequestId, TakeRequest, WatchRequest};
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -86,7 +86,11 @@ pub(super) async fn check_queue(
     let mut service = QueueServiceClient::new(connect(testbed, at).await?);
     // The keyspace and the active version reach the node with the shard map.
     until("a take follows the active version", TIMEOUT, async || {
-        let taken = service.take(TakeRequest { queue: QUEUE.into(), ..Default::default() }).await;
+        let birth = testbed.cluster.client().keyspace("default").server_time_ms().unwrap_or(0);
+        let request_id =
+            Some(RequestId { client: birth, sequence: 1, birth, lowest_unanswered: 1 });
+        let take = TakeRequest { queue: QUEUE.into(), request_id, ..Default::default() };
+        let taken = service.take(take).await;
         let is_served = active >= formats::QUEUE_CALLS;
         match taken.map_err(|status| Fault::from_status(&status)) {
             Ok(_) if is_served => Ok(()),
@@ -107,11 +111,7 @@ fn is_gated(fault: &Fault) -> bool {
 
 /// Finalizes with the operator's command, and checks that what was refused then works.
 pub(super) async fn finalize(testbed: &Testbed<OldProgram>) -> Result<(), String> {
-    let printed = until("`coracle upgrade finalize` succeeds", TIMEOUT, async || {
-        let finished = testbed.operator.attempt("upgrade finalize --yes").await?;
-        if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
-    });
-    println!("        {}", printed.await?.trim_end());
+    testbed.operator.run("upgrade finalize --yes").await?;
     check_watch_works(testbed.cluster.client()).await?;
     check_queue(testbed, N1, formats::NEWEST).await?;
     until("batches take one entry", TIMEOUT, async || {

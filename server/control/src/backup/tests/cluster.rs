@@ -140,7 +140,8 @@ impl Nodes {
                 if check.url.starts_with(FOLDER) && !check.write.is_empty() {
                     self.write(node, &check.url, &check.write, Bytes::new());
                 }
-                peer::BucketChecked { key_id: self.key_id.lock().clone() }.encode_to_vec()
+                peer::BucketChecked { key_id: self.key_id.lock().clone(), ..Default::default() }
+                    .encode_to_vec()
             }
             Kind::FindChanges(find) => {
                 let feed: Arc<dyn ChangeFeed> = self.feed.clone();
@@ -236,6 +237,7 @@ fn new_plane(
         dir: PathBuf::from("/backups"),
         allow: [ALLOWED, FOLDER].map(|url| BucketUrl::parse(url).expect("a URL")).to_vec(),
         keys: Keys::default(),
+        lacks_key: false,
         rate: 1 << 20,
         small_deltas: nodes.small_deltas.load(Ordering::SeqCst),
         compare_rate: 1 << 20,

@@ -197,7 +197,7 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
 }
 
 #[tokio::test]
-async fn no_delta_goes_to_a_folder_that_loses_its_mount_before_the_first_base() {
+async fn no_delta_goes_to_a_folder_that_loses_its_mount_before_the_first_one() {
     let ((controller, nodes), feed) = (start().await, Arc::new(Feed::default()));
     controller.plane.set_change_feed(feed.clone());
     finalize(&controller).await;
@@ -205,27 +205,19 @@ async fn no_delta_goes_to_a_folder_that_loses_its_mount_before_the_first_base() 
     let settings = v1::BackupSettings { url: FOLDER.to_owned(), ..continuous("main") };
     create(&controller, settings).await.unwrap();
     let deltas = || nodes.buckets.objects().into_keys().filter(|name| name.contains("/delta/"));
-    let is_unmounted = AtomicBool::new(false);
+    // Without the loops, the chain begins and no delta follows.
+    let backups = controller.backup.load_backups().await.unwrap();
+    controller.backup.begin_attempt(&backups.entries["main"]).await.unwrap();
+    let objects = nodes.buckets.objects();
+    assert!(objects.keys().any(|name| name.ends_with("/begun")));
+    objects.keys().for_each(|name| drop(nodes.buckets.remove(name)));
     run_until(&controller, async || {
-        // A delta's state is put first, so only the cursor shows that all of it is there.
-        let peer::DeltaChain { began, cursor, .. } = chain(&controller).await;
-        if cursor != began && deltas().next().is_some() {
-            assert!(!is_unmounted.swap(true, SeqCst), "a delta went to the node's own disk");
-            deltas().for_each(|name| drop(nodes.buckets.remove(&name)));
-            feed.write(soon(), Some("later".into()));
-        }
+        assert_eq!(deltas().next(), None, "a delta went to the node's own disk");
         backup(&controller).await.deltas.is_some_and(|it| it.error.contains("does not see"))
     })
     .await;
 
-    let controller = next_controller(&controller, &nodes);
-    controller.plane.set_change_feed(feed.clone());
-    run_until(&controller, async || {
-        assert_eq!(deltas().next(), None, "the next controller has no mount either");
-        backup(&controller).await.deltas.is_some_and(|it| it.error.contains("see the deltas"))
-    })
-    .await;
-
+    // Like a series of release 0.6.0, it has no sign, and gets one from its base.
     nodes.stuck_shard.store(0, SeqCst);
     run_until(&controller, async || deltas().next().is_some()).await;
     assert!(backup(&controller).await.complete.is_some(), "only a base ends the refusal");
@@ -330,8 +322,11 @@ async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request
     }
     assert_eq!(refusal("third").await, Reason::Conflict);
     for sets_continuous in [false, true] {
-        let request =
-            v1::CreateBackupRequest { settings: Some(single()), request: 0, sets_continuous };
+        let request = v1::CreateBackupRequest {
+            settings: Some(single()),
+            sets_continuous,
+            ..Default::default()
+        };
         let backup = controller.backup.create_backup(request).await.unwrap().backup.unwrap();
         assert_eq!(backup.deltas.is_none(), sets_continuous);
         controller.backup.cancel_backup_job(backup.latest.unwrap().id).await.unwrap();

@@ -5,6 +5,7 @@ use coracle_proto::utc::rfc3339;
 use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, AccessMode};
 
+use super::revoke;
 use crate::access::grant::ALL_KEYSPACES;
 
 const NONE: &str = "none";
@@ -32,6 +33,10 @@ pub fn settings(policy: &v1::Policy, change: &Change) -> String {
                 Some((false, false)) | None => NONE,
             };
             audited.to_owned()
+        }
+        Change::Revoke(revoked) => {
+            let within = policy.grants.iter().filter(|grant| revoke::is_within(grant, revoked));
+            revoke::listed(within).unwrap_or(NONE.to_owned())
         }
         Change::RemoveToken(which) => {
             let tokens = policy.tokens.iter().filter(|it| it.name == *which || it.id == *which);

@@ -81,15 +81,35 @@ fn invalid_changes_say_what_to_do() {
 }
 
 #[test]
-fn revoking_warns_of_wider_and_narrower_grants() {
-    for (other, expected) in [
-        (grants(Role::Admin, 0, ""), "admin '*' --to cert:a"),
-        (grants(Role::Read, 1, "a/b/"), "read k1 --prefix a/b/ --to cert:a"),
+fn revoking_removes_narrower_grants_and_fails_while_another_applies() {
+    let to = |principal: &str| {
+        let mut other = grants(Role::Read, 1, "");
+        other.grants[0].principal = principal.to_owned();
+        other
+    };
+    let revoked = grants(Role::Read, 1, "a/");
+    for (other, stays, applies) in [
+        (grants(Role::Read, 1, "a/b/"), false, false),
+        (grants(Role::Read, 1, "b/"), true, false),
+        (grants(Role::Read, 2, ""), true, false),
+        (grants(Role::Write, 1, "a/"), true, false),
+        (to("cert:b"), true, false),
+        (grants(Role::Read, 1, ""), true, true),
+        (grants(Role::Scan, 1, "a/b/"), true, true),
+        (grants(Role::Admin, 0, ""), true, true),
+        (to("cert:*"), true, true),
+        (to("anyone"), true, true),
     ] {
+        let name = describe_grant(&other.grants[0]);
         let mut policy = v1::Policy { grants: other.grants, ..Default::default() };
-        let warnings = run(&mut policy, Change::Revoke(grants(Role::Read, 1, "a/")), 0).unwrap();
-        assert_eq!(warnings, [format!("another grant still applies: {expected}")]);
+        run(&mut policy, Change::RevokeExactly(grants(Role::Read, 1, "a")), 0).unwrap();
+        assert_eq!(policy.grants.len(), 1, "{name}");
+        run(&mut policy, Change::Revoke(revoked.clone()), 0).unwrap();
+        let is_named = check_revoked(&policy, &revoked).is_err_and(|it| it.message.contains(&name));
+        assert_eq!((policy.grants.len() == 1, is_named), (stays, applies), "{name}");
     }
+    let owner = v1::Policy { grants: grants(Role::Admin, 1, "").grants, ..Default::default() };
+    assert!(check_revoked(&owner, &grants(Role::Monitor, 0, "")).is_ok());
 }
 
 #[test]

@@ -122,15 +122,22 @@ proptest! {
 }
 
 #[test]
-fn a_refusal_names_the_command_but_no_key() {
-    let keys = Keys::One(b"order/17");
-    let need = Need { role: Role::Write, keyspace: 2, keyspace_name: "shop", keys };
+fn a_refusal_names_the_narrowest_grant_but_no_key() {
+    for (keys, is_shared, flags) in [
+        (Keys::One(b"order/17"), false, "--prefix PREFIX --to cert:a (PREFIX begins"),
+        (Keys::One(b"order/due/17"), true, "--prefix=order/ --to cert:a"),
+        (Keys::Range(b"order/", Some(b"order0")), true, "--prefix=order/ --to cert:a"),
+        (Keys::Range(b"order/", None), true, "--to cert:a"),
+        (Keys::Prefix(b""), false, "--to cert:a"),
+    ] {
+        let need = Need { role: Role::Write, keyspace: 2, keyspace_name: "shop", keys };
+        let refusal = need.refusal("cert:a", is_shared);
+        let expected =
+            format!("cert:a may not write to shop: coracle access grant write shop {flags}");
+        assert!(refusal.starts_with(&expected) && !refusal.contains("17"), "{refusal}");
+    }
     assert_eq!(
-        need.refusal("cert:checkout"),
-        "cert:checkout may not write to shop: coracle access grant write shop --to cert:checkout"
-    );
-    assert_eq!(
-        Need::cluster(Role::Monitor).refusal("token:ci"),
+        Need::cluster(Role::Monitor).refusal("token:ci", false),
         "token:ci may not monitor the cluster: coracle access grant monitor '*' --to token:ci"
     );
 }

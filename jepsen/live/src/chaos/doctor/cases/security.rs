@@ -40,6 +40,13 @@ pub(super) const CASES: &[Case<Steps>] = &[
         |drill| Box::pin(insecure(drill)),
     ),
     case(
+        "open-mode",
+        "a secured cluster is put in the access mode open",
+        Layout::of(3, Equipment::Credentials),
+        Expected::of(Problem::GrantsIgnored, ""),
+        |drill| Box::pin(open_mode(drill)),
+    ),
+    case(
         "audit",
         "the folder of a node's audit log disappears",
         Layout::of(3, Equipment::Plain),
@@ -82,6 +89,14 @@ async fn insecure(drill: &mut Drill) -> Result<(), String> {
     drill.observe().await?;
     drill.follow_advice("without --insecure");
     drill.testbed.restart_as(N3, &program, vec![secure]).await
+}
+
+async fn open_mode(drill: &mut Drill) -> Result<(), String> {
+    drill.begin().await?;
+    drill.testbed.operator.run_line("coracle access mode open").await?;
+    drill.observe().await?;
+    drill.follow_advice("coracle access mode enforced");
+    drill.testbed.operator.run_line("coracle access mode enforced").await.map(drop)
 }
 
 async fn audit(drill: &mut Drill) -> Result<(), String> {

@@ -268,6 +268,7 @@ pub(super) async fn cluster_time(case: &Case) -> Checked {
                 Some(Operation::Get(_)) => Answer::Get(v1::GetResponse { entry: None, served }),
                 _ => Answer::BatchGet(v1::BatchGetResponse {
                     items: vec![v1::BatchGetItem { entry: None, served }],
+                    versions: None,
                 }),
             })
         }
