@@ -8,7 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use coracle_client::{
-    Cas, Consistency, Entry, KeyValue, Listing, Operation, Replaced, Version, Written,
+    Cas, Consistency, Entry, KeyValue, Keyspace, Listing, Operation, Replaced, Version, Written,
 };
 use futures_util::TryStreamExt;
 use futures_util::future::Either::{Left, Right};
@@ -152,7 +152,35 @@ pub async fn increment(
     if increment.ttl.is_some_and(|ttl| ttl.is_zero()) {
         return Err(Failure::usage("--ttl is zero: omit it for a key that never expires"));
     }
-    let operation = Operation::increment(key.clone(), increment.by);
+    let outcome = add(&kv.keyspace, key.clone(), &increment).await;
+    kv.save_session()?;
+    let what = || format!("increment {}", kv.quoted(&key));
+    let (sum, expires_at_ms) = outcome.map_err(|error| Failure::call(what(), &error))?;
+    let Some((value, written)) = sum else {
+        let mut why = format!("did not {}: the sum is out of bounds", what());
+        if let Some((expires_at_ms, now_ms)) = expires_at_ms.zip(kv.keyspace.server_time_ms()) {
+            let left_ms = expires_at_ms.saturating_sub(now_ms);
+            why.push_str(&format!("; the counter expires in {} s", left_ms.div_ceil(1000)));
+        }
+        return Err(Failure::new(Exit::Precondition, why).next("coracle get KEY shows the counter"));
+    };
+    let (value, written) = (value.to_string(), WrittenView::of(&key, written));
+    let view = CounterView { value: Text::Utf8(value.clone()), expires_at_ms, written };
+    output.item("Counter", &view, || value)
+}
+
+/// Adds to a counter. Returns the sum and its write, unless it is out of bounds, and the expiry.
+async fn add(
+    keyspace: &Keyspace,
+    key: Bytes,
+    increment: &Increment,
+) -> Result<(Option<(i64, Written)>, Option<u64>), coracle_client::Error> {
+    // This is a rate limit, which must end even if a refund has created its key.
+    if let (Some(ttl), None, Some(max)) = (increment.ttl, increment.min, increment.max) {
+        let counted = keyspace.increment(key, increment.by).ttl(ttl).try_within(..=max).await?;
+        return Ok((counted.counter.map(|it| (it.value, it.written)), counted.expires_at_ms));
+    }
+    let operation = Operation::increment(key, increment.by);
     let operation = match increment.ttl {
         Some(ttl) => operation.ttl(ttl),
         None if increment.no_ttl => operation.clear_ttl(),
@@ -162,24 +190,14 @@ pub async fn increment(
         (None, None) => operation,
         (min, max) => operation.within(min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX)),
     };
-    let outcome = kv.keyspace.batch([operation]).with_expiries().await;
-    kv.save_session()?;
-    let what = || format!("increment {}", kv.quoted(&key));
-    let (mut outcome, mut expiries) = outcome.map_err(|error| Failure::call(what(), &error))?;
-    let result = outcome.results.pop().unwrap_or_default();
-    let Some(version) = outcome.applied else {
-        let mut why = format!("did not {}: the sum is out of bounds", what());
-        let expiry = result.current.and_then(|entry| entry.expires_at_ms);
-        if let Some((expires_at_ms, now_ms)) = expiry.zip(kv.keyspace.server_time_ms()) {
-            let left_ms = expires_at_ms.saturating_sub(now_ms);
-            why.push_str(&format!("; the counter expires in {} s", left_ms.div_ceil(1000)));
+    let (mut outcome, mut expiries) = keyspace.batch([operation]).with_expiries().await?;
+    let (result, served) = (outcome.results.pop().unwrap_or_default(), outcome.served);
+    Ok(match outcome.applied {
+        Some(version) => {
+            (Some((result.counter, Written { version, served })), expiries.pop().flatten())
         }
-        return Err(Failure::new(Exit::Precondition, why).next("coracle get KEY shows the counter"));
-    };
-    let (value, expires_at_ms) = (result.counter.to_string(), expiries.pop().flatten());
-    let written = WrittenView::of(&key, Written { version, served: outcome.served });
-    let view = CounterView { value: Text::Utf8(value.clone()), expires_at_ms, written };
-    output.item("Counter", &view, || value)
+        None => (None, result.current.and_then(|entry| entry.expires_at_ms)),
+    })
 }
 
 /// Runs `coracle touch`.

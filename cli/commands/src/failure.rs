@@ -137,6 +137,10 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         });
     }
     Some(match (error.reason(), error.kind()) {
+        // A batch has pushed to a missing queue, and the message names the remedy.
+        (None, ErrorKind::NotFound) if error.to_string().contains("coracle queue create") => {
+            return None;
+        }
         // The client sets no reason when the keyspace is missing from its own shard map.
         (Some("UNKNOWN_KEYSPACE") | None, ErrorKind::NotFound) => {
             "see coracle keyspace ls, or create it with coracle keyspace create NAME"

@@ -39,6 +39,10 @@ const DESTROY: &[&str] = &[
     "erase",
     "keyspace delete",
     "subscription rm",
+    "subscription seek",
+    "queue purge",
+    "queue rm",
+    "queue discard",
     "recover",
     "standby promote",
     "backup end",
@@ -55,7 +59,6 @@ const CHANGE: &[&str] = &[
     "restore",
     "keyspace set",
     "keyspace close",
-    "subscription seek",
 ];
 
 /// Checks a parsed command line, whose arguments are `words`. Returns warnings about what is
@@ -203,6 +206,7 @@ mod tests {
             ("delete-range -k '' --yes", "--keyspace"),
             ("put a b --keyspace=", "--keyspace"),
             ("import a -k ''", "--keyspace"),
+            ("queue purge a -k '' --yes", "--keyspace"),
             ("keyspace rm '' --yes", "NAME"),
             ("restore b -k a --as ''", "--as"),
         ] {
@@ -239,7 +243,15 @@ mod tests {
         for (env, line) in [(&no_cluster, "put a 1"), (&no_token, "delete-range --yes")] {
             assert!(check_in(env, line).unwrap()[0].contains("context prod"), "{line}");
         }
-        for line in ["delete-range --yes", "keyspace rm a --yes", "restore b -k a --in-place"] {
+        for line in [
+            "delete-range --yes",
+            "keyspace rm a --yes",
+            "restore b -k a --in-place",
+            "subscription seek a --now",
+            "queue purge a --yes",
+            "queue rm a --yes",
+            "queue discard a --all --yes",
+        ] {
             assert!(check_in(&no_cluster, line).expect_err(line).what.contains("set but empty"));
         }
         let named = EnvVars { context: Some("prod".to_owned()), ..no_cluster };

@@ -142,7 +142,8 @@ pub struct Increment {
     /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// Time to live of a new counter, such as 30s; an existing counter keeps its own
+    /// Time to live of a new counter, such as 30s; with --max and no --min, also of one that has
+    /// none
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
     /// Keep the counter's time to live, which is the default

@@ -1,5 +1,6 @@
 //! Defines the commands of the change feed: watches, subscriptions and queues.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -253,8 +254,15 @@ pub enum Queue {
     Push {
         /// Queue name
         name: String,
-        /// The task's body
-        body: String,
+        /// The task's body; one that is - or starts with @ needs --literal
+        #[arg(required_unless_present = "value_file")]
+        body: Option<String>,
+        /// Store the body as it is, even if it is - or starts with @
+        #[arg(long = "literal", conflicts_with = "value_file")]
+        is_literal: bool,
+        /// Read the body from this file, or from standard input for -
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["body", "encoding"])]
+        value_file: Option<PathBuf>,
         /// Time until the task is due
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         delay: Option<Duration>,

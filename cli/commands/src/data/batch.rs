@@ -505,7 +505,14 @@ mod tests {
         let events = orders.get("7/events").await.expect("get succeeds").expect("the key exists");
         assert_eq!(events.value, "42");
 
+        let hint = async |text| {
+            let error = orders.batch(read(text).into_iter().map(|op| op.operation)).await;
+            Failure::call("apply the batch", &error.expect_err(text)).next
+        };
+        assert_eq!(hint("push mails 7").await, None);
+        assert!(hint("put a b -k order").await.is_some_and(|it| it.contains("keyspace create")));
         cluster.client().await.queue("mails").create().await.expect("create succeeds");
+        assert_eq!(hint("push mail 7").await, None);
         let anywhere = "del 7/events\nput -k paid -k default --if-absent\npush mails 7";
         assert!(apply(anywhere).await.1.applied.is_some());
         let client = cluster.client().await;

@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::failures;
 use super::scope::Scope;
 use crate::args::{Encoding, ListTasks, Queue};
+use crate::data::read_value;
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, count, count_of, timestamp};
@@ -86,9 +87,15 @@ pub(super) async fn run(command: Queue, scope: &Scope, output: &Output) -> Resul
             scope.note_ring("queues", output);
             output.list("QueueList", COLUMNS, &listed)
         }
-        Queue::Push { name, body, delay, encoding } => {
-            let body = encoding::decode(encoding.unwrap_or(Encoding::Utf8), &body);
-            let body = body.map_err(|error| Failure::usage(format!("BODY: {error}")))?;
+        Queue::Push { name, body, is_literal, value_file, delay, encoding } => {
+            let body = match read_value(body.as_deref(), is_literal, value_file.as_deref())? {
+                Some(body) => body,
+                None => {
+                    encoding::decode(encoding.unwrap_or(Encoding::Utf8), &body.unwrap_or_default())
+                        .map_err(|error| Failure::usage(format!("BODY: {error}")))?
+                        .into()
+                }
+            };
             let queue = handle.queue(name.as_str());
             let id = queue.push_after(body, delay.unwrap_or(Duration::ZERO)).await;
             let id = id.map_err(|error| failures::change(format!("push to {name:?}"), &error))?;

@@ -271,5 +271,12 @@ async fn queues(bench: &Fixture) {
     assert_eq!(json(bench, "queue discard thumbnails --all --yes").await["deleted"], 0);
     assert!(run(bench, "queue purge thumbnails", 2).await.1.contains("--yes"));
     assert_eq!(run(bench, "queue purge thumbnails --yes", 0).await.0, "4 tasks deleted\n");
+    for line in ["queue push thumbnails -", "queue push thumbnails @job.json"] {
+        assert!(run(bench, line, 2).await.1.contains("--value-file"), "{line}");
+    }
+    run(bench, "queue push thumbnails @ada --literal", 0).await;
+    bench.run_with(&["queue", "push", "thumbnails", "--value-file=-", "--delay=1h"], b"e").await;
+    let bodies = queue.peek(9).await.unwrap().into_iter().map(|task| task.body);
+    assert_eq!(Vec::from_iter(bodies), ["@ada", "e"]);
     assert_eq!(json(bench, "queue rm thumbnails --yes").await["removed"], true);
 }

@@ -47,6 +47,11 @@ async fn counters_and_several_keys() {
     let (out, _) = bench.expect(&["scan", "--limit=1", "--cursor", cursor], 0).await;
     assert_eq!(out, "visits\t-8\n");
     assert_eq!(expiry_after(&["increment", "rate"]).await, None);
+    assert_eq!(expiry_after(&["increment", "rate", "--ttl=1h", "--min=0", "--max=9"]).await, None);
+    let (_, err) = bench.expect(&["increment", "rate", "--ttl=1h", "--max=1"], 8).await;
+    assert!(err.contains("the counter expires in 3"), "{err}");
+    bench.expect(&["touch", "rate", "--no-ttl"], 0).await;
+    assert!(expiry_after(&["increment", "rate", "--ttl=1h", "--max=9"]).await.is_some());
     bench.expect(&["set", "name", "Ada\tL"], 0).await;
     let (_, err) = bench.expect(&["increment", "name"], 2).await;
     assert!(err.contains("\"name\"") && err.contains("decimal number"), "{err}");
