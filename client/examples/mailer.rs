@@ -12,13 +12,14 @@
 //! It takes a quarter of a minute, because a dead member's lease must expire.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::future::pending;
 use std::time::Duration;
 
+use coracle_client::Client;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::subscription::{Message, NewSubscription};
 use coracle_client::testing::FakeCluster;
-use coracle_client::{Client, Error};
 use futures_util::TryStreamExt;
 use tokio::sync::watch;
 
@@ -28,15 +29,22 @@ const ORDERS: usize = 20;
 
 /// Runs one member. Start as many as you need: they share the changes. `send` takes an idempotency
 /// key and an address, and returns whether the provider accepted the mail.
-async fn serve(kv: &Client, send: impl AsyncFn(String, String) -> bool) -> Result<(), Error> {
+pub(crate) async fn serve(
+    kv: &Client,
+    send: impl AsyncFn(String, String) -> bool,
+) -> Result<(), Box<dyn Error>> {
     let mut member = kv.subscribe(SUBSCRIPTION).stream();
     while let Some(message) = member.try_next().await? {
         let delivery = match message {
             Message::Change(delivery) => delivery,
-            // No member ran for longer than the subscription keeps changes.
+            // No member ran for longer than the subscription keeps changes. Another poll would
+            // acknowledge the gap, although some orders lack their mails.
             Message::Gap { partition, after, oldest } => {
-                eprintln!("mailer: partition {partition} lost the changes {after} to {oldest}");
-                continue;
+                return Err(format!(
+                    "partition {partition} lost the changes {after} to {oldest}: send the missing \
+                     mails, and run `coracle subscription seek {SUBSCRIPTION}`"
+                )
+                .into());
             }
         };
         let change = delivery.change();
@@ -57,7 +65,7 @@ async fn serve(kv: &Client, send: impl AsyncFn(String, String) -> bool) -> Resul
 }
 
 /// Runs the example.
-pub(crate) async fn run(kv: &Client) -> Result<(), Error> {
+pub(crate) async fn run(kv: &Client) -> Result<(), Box<dyn Error>> {
     kv.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await?;
     let subscription = kv.subscribe(SUBSCRIPTION);
     let new = NewSubscription::new(KEYSPACE).prefix("order/").keep(Duration::from_secs(3_600));
@@ -101,7 +109,7 @@ pub(crate) async fn run(kv: &Client) -> Result<(), Error> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+async fn main() -> Result<(), Box<dyn Error>> {
     let fake = FakeCluster::start();
     let client = async || match std::env::args().nth(1) {
         Some(seeds) => Client::connect(&seeds).await,

@@ -228,6 +228,9 @@ func testSubscription(t *testing.T, kv *coracle.Client, node *coracletest.Node) 
 	listed := node.Run("subscription", "ls", "-o", "json")
 	equal(t, strings.Contains(strings.ReplaceAll(listed, " ", ""), `"attempts":null`), true)
 	equal(t, strings.Contains(listed, "mailer") && strings.Contains(listed, "order/"), true)
+	must(kv.CreateSubscription(ctx, "limited", coracle.SubscriptionOptions{Retries: coracle.Retries{Attempts: 10}}))
+	listed = node.Run("subscription", "ls", "-o", "json")
+	equal(t, strings.Contains(strings.ReplaceAll(listed, " ", ""), `"attempts":10`), true)
 }
 
 func testBatch(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {

@@ -215,13 +215,10 @@ func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOpt
 		return nil, refusal(InvalidArgument, "Keep must be at most seven days, AckTimeout and "+
 			"BackoffMax at most one, BackoffMin at most BackoffMax, and none negative")
 	}
-	if retries.BackoffMin == time.Second/10 {
-		// Zero means the same wait, and shows that ten attempts were asked for: see SubscriptionRecord.
-		retries.BackoffMin = 0
-	}
 	return &v1.SubscriptionRecord{
 		Keyspace: info.Name, KeyspaceId: info.Id, Prefix: []byte(options.Prefix), KeepMs: millis(keep),
 		AckTimeoutMs: millis(ack), WithBefore: options.WithBefore, AttemptsMax: retries.Attempts,
 		BackoffMinMs: millis(retries.BackoffMin), BackoffMaxMs: millis(retries.BackoffMax),
+		AttemptsChosen: retries.Attempts != math.MaxUint32,
 	}, nil
 }

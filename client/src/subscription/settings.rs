@@ -13,9 +13,9 @@ use crate::queue::store::millis;
 /// Longest time to acknowledge a change, during which its entity stands still.
 pub(super) const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// The attempts and the backoff, in milliseconds, that clients up to 0.6.0 store if their user names
-/// none. They ask for no dead letters.
-const UNASKED: (u32, u64, u64) = (10, 100, 30_000);
+/// The attempts that clients up to 0.6.0 store if their user names none, and so has asked for no
+/// dead letters.
+const ATTEMPTS_UNASKED: u32 = 10;
 
 /// The settings that [`Subscription::set`](super::Subscription::set) can change.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -48,10 +48,9 @@ impl Settings {
             keep: Duration::from_millis(record.keep_ms.min(KEEP_MS_MAX)),
             ack_timeout: span(record.ack_timeout_ms, ack_timeout, ACK_TIMEOUT_MAX),
             retries: Retries {
-                attempts: match (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms)
-                {
-                    (0, ..) | UNASKED => retries.attempts,
-                    (attempts, ..) => attempts,
+                attempts: match (record.attempts_max, record.attempts_chosen) {
+                    (0, _) | (ATTEMPTS_UNASKED, false) => retries.attempts,
+                    (attempts, _) => attempts,
                 },
                 backoff_min: span(record.backoff_min_ms, retries.backoff_min, BACKOFF_MAX),
                 backoff_max: span(record.backoff_max_ms, retries.backoff_max, BACKOFF_MAX),
@@ -77,12 +76,9 @@ impl Settings {
         record.keep_ms = millis(self.keep);
         record.ack_timeout_ms = millis(self.ack_timeout);
         record.attempts_max = retries.attempts;
+        record.attempts_chosen = retries.attempts != Retries::FOREVER;
         record.backoff_min_ms = millis(retries.backoff_min);
         record.backoff_max_ms = millis(retries.backoff_max);
-        if (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms) == UNASKED {
-            // Zero means the same wait, and shows that somebody has asked for these attempts.
-            record.backoff_min_ms = 0;
-        }
         Ok(())
     }
 }

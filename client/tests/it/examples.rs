@@ -1,8 +1,9 @@
 //! Runs the examples against the fake cluster. Users copy them, so they must work.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
-use coracle_client::Error;
+use coracle_client::subscription::NewSubscription;
 use coracle_client::testing::FakeCluster;
 
 #[allow(dead_code, reason = "its main is for a real cluster")]
@@ -65,6 +66,20 @@ async fn mailer_survives_the_death_of_a_member() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn mailer_ends_at_a_gap() {
+    let (fake, keep) = (FakeCluster::start(), Duration::from_secs(600));
+    let kv = fake.client().await;
+    let new = NewSubscription::new("default").keep(keep);
+    kv.subscribe("example-mailer").create(new).await.expect("create succeeds");
+    kv.put("order/1", "ada@example.org").await.expect("put succeeds");
+    fake.advance(2 * keep);
+    kv.put("order/2", "bob@example.org").await.expect("put succeeds");
+    let ended = tokio::time::timeout(keep, mailer::serve(&kv, async |_, _| true)).await;
+    let error = ended.expect("the member ends").expect_err("changes are lost");
+    assert!(error.to_string().contains("coracle subscription seek"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn thumbnails_are_retried_and_dead_tasks_listed() {
     let fake = FakeCluster::start();
     finish(thumbnails::run(&fake.client().await)).await;
@@ -83,7 +98,7 @@ async fn presence_reports_an_expiry_and_no_renewed_key() {
 }
 
 /// Runs an example that would wait for ever for a missing change.
-async fn finish(example: impl Future<Output = Result<(), Error>>) {
+async fn finish(example: impl Future<Output = Result<(), impl Debug>>) {
     let ended = tokio::time::timeout(Duration::from_secs(60), example).await;
     ended.expect("the example ends in time").expect("the example succeeds");
 }

@@ -497,17 +497,19 @@ async fn a_change_has_no_last_attempt_unless_somebody_asked_for_one() {
     let (_fake, client, mailer) =
         start_with(NewSubscription::new("default").retries(retries)).await;
     assert_eq!(mailer.state().await.unwrap().settings.retries.attempts, Retries::FOREVER);
-    // These are the defaults that a client of 0.6.0 stores.
+    // A client of 0.6.0 stores ten attempts, also if its user names only a backoff.
     let records = client.keyspace("subscriptions");
     let stored = records.get("mailer/settings").await.unwrap().unwrap().value;
     let mut record = v1::SubscriptionRecord::decode(stored).unwrap();
-    (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms) = (10, 100, 30_000);
+    (record.attempts_max, record.backoff_min_ms, record.backoff_max_ms) = (10, 1_000, 30_000);
     records.put("mailer/settings", record.encode_to_vec()).await.unwrap();
-    let (version, mut member) = (put(&client, "a").await, mailer.stream());
+    let (version, mut member) = (put(&client, "a").await, mailer.clone().stream());
     for attempt in 1..=20 {
         assert_eq!(delivery(&mut member).await.attempt(), attempt);
     }
     assert_eq!(consume(&mut member, 40).await, [version]);
+    mailer.set(|settings| settings.retries.attempts = 10).await.unwrap();
+    assert_eq!(mailer.state().await.unwrap().settings.retries.attempts, 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -527,9 +529,33 @@ async fn a_redelivery_leaves_no_older_value_behind() {
     let newer = put(&client, "overtaken").await;
     assert_eq!(consume(&mut member, 5).await, [newer]);
     letter.ack();
+    for _ in 0..3 {
+        assert_eq!(delivery(&mut member).await.change().version, newer);
+    }
     assert_eq!(consume(&mut member, 5).await, [newer]);
     let left = mailer.dead_letters(5).await.unwrap().into_iter().map(|letter| letter.key);
     assert_eq!(Vec::from_iter(left), ["replaced"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_redelivery_brings_the_value_that_a_dead_member_owed() {
+    let once = Retries { attempts: 1, ..Retries::default() };
+    let (_fake, client, mailer) = start_with(NewSubscription::new("default").retries(once)).await;
+    let mut member = mailer.clone().stream();
+    client.put("a", "old").await.unwrap();
+    delivery(&mut member).await.fail();
+    assert_eq!(consume(&mut member, 5).await, []);
+    mailer.redeliver().await.unwrap();
+    let letter = delivery(&mut member).await;
+    let newer = put(&client, "a").await;
+    assert_eq!(consume(&mut member, 5).await, [newer]);
+    drop((member, letter));
+
+    let mut member = mailer.clone().stream();
+    assert_eq!(consume(&mut member, 40).await, []);
+    mailer.redeliver().await.unwrap();
+    assert_eq!(consume(&mut member, 20).await, [newer]);
+    assert_eq!(mailer.dead_letters(5).await.unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

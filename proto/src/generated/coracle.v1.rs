@@ -1150,8 +1150,7 @@ pub struct SubscriptionRecord {
     #[prost(bool, tag = "6")]
     pub with_before: bool,
     /// Attempts after which a change becomes a dead letter. 0 and 2^32 - 1 mean no limit. So does 10
-    /// with a backoff of 100 and 30,000, which clients up to 0.6.0 store by default: to ask for these
-    /// values, set backoff_min_ms to 0.
+    /// without attempts_chosen, because clients up to 0.6.0 store it by default.
     #[prost(uint32, tag = "7")]
     pub attempts_max: u32,
     /// Wait after a change's first failure, in milliseconds. It doubles with each. 0 means 100.
@@ -1164,6 +1163,9 @@ pub struct SubscriptionRecord {
     /// since 1970, and deliver each once more.
     #[prost(uint64, tag = "10")]
     pub redeliver_upto_ms: u64,
+    /// attempts_max holds even if it is 10. A client up to 0.6.0 that changes the record drops this.
+    #[prost(bool, tag = "11")]
+    pub attempts_chosen: bool,
 }
 /// One of a subscription's 64 partitions: the value of the key NAME/partitions/NN, from 00 to 63.
 /// Partition n holds the ring positions whose highest six bits are n. Write it only by if_version.

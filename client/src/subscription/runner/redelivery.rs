@@ -4,7 +4,8 @@
 //! so each request delivers it once, and it stays a dead letter unless it is acknowledged.
 //!
 //! A letter comes out of order. So it comes only while its key is as the letter says, and if the
-//! key changes during the delivery, its new state follows.
+//! key changes during the delivery, its new state follows until that is acknowledged. A member may
+//! end before that, so a letter that was taken before brings the state of its changed key.
 
 use std::time::Duration;
 
@@ -78,55 +79,74 @@ impl Runner {
         task: Task,
         record: &v1::SubscriptionRecord,
     ) -> Result<(), Error> {
-        let is_acknowledged = match self.change_of(&task, record).await? {
-            Some(change) => self.deliver_until_current(change, &record.keyspace).await?,
-            None => {
+        let is_done = match self.change_of(&task, record).await? {
+            Some((change, true)) => self.deliver_until_current(change, record).await,
+            outdated => {
                 tracing::warn!(
                     subscription = self.name,
                     task = %task.id(),
                     "a dead letter stays: its key has changed since, or is not subscribed to"
                 );
+                if let Some((current, _)) = outdated.filter(|_| task.attempt() > 1) {
+                    self.deliver_until_current(current, record).await;
+                }
                 false
             }
         };
-        match is_acknowledged {
+        match is_done {
             true => task.done().await?,
             false => task.retry_after(FAILED_DELAY).await?,
         };
         Ok(())
     }
 
-    /// Delivers a change, and then its key's state for as long as that differs: a later change may
-    /// have overtaken it. Returns whether all were acknowledged.
+    /// Delivers a change once, and then its key's state for as long as that differs or fails: a
+    /// later change may have overtaken it. Returns whether the change itself was acknowledged.
     async fn deliver_until_current(
         &self,
         mut change: v1::Change,
-        keyspace: &str,
-    ) -> Result<bool, Error> {
+        record: &v1::SubscriptionRecord,
+    ) -> bool {
+        // A handler that fails may have applied the change too.
+        let is_acknowledged = self.deliver(change.clone()).await;
+        let (mut is_owed, mut failures) = (false, 0_u32);
         loop {
-            let (acknowledge, acknowledged) = oneshot::channel();
-            self.shared.state.lock().letter = Some(Letter { change: change.clone(), acknowledge });
-            self.shared.wake_consumer();
-            if acknowledged.await.is_err() {
-                return Ok(false);
+            match self.current(&record.keyspace, &change.key).await {
+                Ok(entry) => {
+                    if !is_same(entry.as_ref(), change.entry.as_ref()) {
+                        change = change_to(entry, change.key, change.version);
+                    } else if !is_owed {
+                        return is_acknowledged;
+                    }
+                    is_owed = !self.deliver(change.clone()).await;
+                    if !is_owed {
+                        continue;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(subscription = self.name, %error, "cannot read a letter's key");
+                }
             }
-            let entry = self.current(keyspace, &change.key).await?;
-            if is_same(entry.as_ref(), change.entry.as_ref()) {
-                return Ok(true);
-            }
-            // A deletion leaves no version, so it gets the lowest possible one.
-            let version = entry.as_ref().map_or(change.version + 1, |entry| entry.version);
-            change = v1::Change { key: change.key, version, entry, ..Default::default() };
+            failures = failures.saturating_add(1);
+            sleep(Settings::of(record).retries.backoff(failures)).await;
         }
     }
 
-    /// Returns a letter's change, if its key is still as that has left it. A letter without its
-    /// value gets the key's.
+    /// Hands a change to the consumer, and returns whether it is acknowledged.
+    async fn deliver(&self, change: v1::Change) -> bool {
+        let (acknowledge, acknowledged) = oneshot::channel();
+        self.shared.state.lock().letter = Some(Letter { change, acknowledge });
+        self.shared.wake_consumer();
+        acknowledged.await.is_ok()
+    }
+
+    /// Returns the change that has left a letter's key as it is, and whether that is the letter's
+    /// own. A letter without its value gets the key's.
     async fn change_of(
         &self,
         task: &Task,
         record: &v1::SubscriptionRecord,
-    ) -> Result<Option<v1::Change>, Error> {
+    ) -> Result<Option<(v1::Change, bool)>, Error> {
         let Ok(failed) = v1::FailedChange::decode(task.body().clone()) else { return Ok(None) };
         // Letters outlive their subscription, and another may have its name.
         if failed.keyspace != record.keyspace || !failed.key.starts_with(&record.prefix) {
@@ -134,13 +154,14 @@ impl Runner {
         }
         let v1::FailedChange { key, version, change, .. } = failed;
         let entry = self.current(&record.keyspace, &key).await?;
-        Ok(match change {
-            Some(change) => is_same(entry.as_ref(), change.entry.as_ref()).then_some(change),
-            None if entry.as_ref().is_some_and(|entry| entry.version == version) => {
-                Some(v1::Change { key, version, entry, ..Default::default() })
+        Ok(Some(match change {
+            Some(change) if is_same(entry.as_ref(), change.entry.as_ref()) => (change, true),
+            _ => {
+                let current = change_to(entry, key, version);
+                let is_own = current.version == version;
+                (current, is_own)
             }
-            None => None,
-        })
+        }))
     }
 
     async fn current(&self, keyspace: &str, key: &Bytes) -> Result<Option<v1::Entry>, Error> {
@@ -151,6 +172,12 @@ impl Runner {
             expires_at_ms: entry.expires_at_ms.unwrap_or(0),
         }))
     }
+}
+
+/// Returns a key's state as a change. A deletion leaves no version, so it gets the one after `known`.
+fn change_to(entry: Option<v1::Entry>, key: Bytes, known: u64) -> v1::Change {
+    let version = entry.as_ref().map_or(known.saturating_add(1), |entry| entry.version);
+    v1::Change { key, version, entry, ..Default::default() }
 }
 
 /// Returns whether two states of a key differ at most in their versions.
