@@ -14,7 +14,7 @@ use crate::range::Range;
 /// One call to a client.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// `None` for the keyspace `default`.
+    /// `None` for the keyspace `default`, if the program has not named it.
     pub keyspace: Option<Arc<str>>,
     /// Time from submission to the answer, retries included. `None` for the operation timeout.
     pub timeout: Option<Duration>,

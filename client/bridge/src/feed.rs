@@ -11,7 +11,6 @@ use coracle_client::subscription::{Delivery, Member, Message, Subscription};
 use coracle_client::watch::Watch;
 use coracle_client::{Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream};
 use coracle_proto::queue::WAIT_MAX;
-use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -58,7 +57,7 @@ pub(crate) fn open(
     keyspace: &Keyspace,
     named: &Named,
 ) -> Result<Value, Failure> {
-    let Caller { calls, id } = caller;
+    let Caller { calls, id, .. } = caller;
     match named.call.as_str() {
         "watch" => {
             let range = named.range();
@@ -70,7 +69,7 @@ pub(crate) fn open(
             keep(calls, id, |requests| own_watch(watch.stream(), requests))
         }
         "subscribe" => {
-            let member = subscription(keyspace, named).stream();
+            let member = subscription(caller, keyspace, named).stream();
             keep(calls, id, |requests| own_member(member, requests))
         }
         _ => {
@@ -89,16 +88,10 @@ pub(crate) async fn ask(caller: Caller<'_>, named: Named) -> Result<Value, Failu
     replied.await.unwrap_or_else(|_| if is_next { Err(ended()) } else { Ok(Value::Flag(false)) })
 }
 
-/// Returns the subscription that a call names. A client is the keyspace `default`, so that keyspace
-/// counts as not named.
-pub(crate) fn subscription(keyspace: &Keyspace, named: &Named) -> Subscription {
+/// Returns the subscription that a call names. It may be of any keyspace if the call names none.
+pub(crate) fn subscription(caller: Caller<'_>, keyspace: &Keyspace, named: &Named) -> Subscription {
     let subscription = keyspace.subscribe(named.text("name"));
-    if is_default(keyspace) { subscription.of_any_keyspace() } else { subscription }
-}
-
-/// Returns whether a keyspace is that of the client itself, which names no ring.
-pub(crate) fn is_default(keyspace: &Keyspace) -> bool {
-    ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name())
+    if caller.names_keyspace { subscription } else { subscription.of_any_keyspace() }
 }
 
 pub(crate) fn retries(named: &Named) -> Retries {

@@ -9,6 +9,7 @@ use coracle_client::request::{Delete, Increment, Put};
 use coracle_client::scan::Scan;
 use coracle_client::subscription::{DeadLetter, NewSubscription};
 use coracle_client::{Admin, Client, ErrorKind, Keyspace, Outcome};
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::answer::Answer;
 use crate::deadline::Deadline;
@@ -33,15 +34,15 @@ pub(crate) async fn run(
             "next" | "done" | "fail" | "extend" => feed::ask(caller, named).await,
             "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "tryIncrement"
             | "list" => on_keys(&keyspace, &named, deadline.explicit()).await,
-            "snapshot" if feed::is_default(&keyspace) => {
+            "snapshot" if ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name()) => {
                 Ok(Value::Version(client.snapshot().await?.version()))
             }
             "snapshot" => Ok(Value::Version(keyspace.snapshot().await?.version())),
             "createKeyspace" => create_keyspace(client, &named).await,
             "createSubscription" | "removeSubscription" | "deadLetters" | "redeliver" => {
-                on_subscription(&keyspace, &named).await
+                on_subscription(caller, &keyspace, &named).await
             }
-            "createQueue" if feed::is_default(&keyspace) => {
+            "createQueue" if !caller.names_keyspace => {
                 Ok(client.queue(named.text("name")).create().await.map(|()| Value::Null)?)
             }
             _ => on_queue(&keyspace, &named).await,
@@ -147,8 +148,12 @@ async fn check_ring(admin: &Admin, keyspace: &str, wanted: &str) -> Result<(), F
     Err(Failure::new(ErrorKind::Conflict, Outcome::NotApplied, message))
 }
 
-async fn on_subscription(keyspace: &Keyspace, named: &Named) -> Result<Value, Failure> {
-    let subscription = feed::subscription(keyspace, named);
+async fn on_subscription(
+    caller: Caller<'_>,
+    keyspace: &Keyspace,
+    named: &Named,
+) -> Result<Value, Failure> {
+    let subscription = feed::subscription(caller, keyspace, named);
     Ok(match named.call.as_str() {
         "createSubscription" => {
             let mut new = NewSubscription::new(keyspace.name()).prefix(named.bytes("prefix"));

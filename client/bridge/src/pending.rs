@@ -50,6 +50,8 @@ pub(crate) struct PendingCalls {
 pub(crate) struct Caller<'a> {
     pub(crate) calls: &'a Arc<PendingCalls>,
     pub(crate) id: u64,
+    /// Whether the program has chosen the call's keyspace, and with it a ring.
+    pub(crate) names_keyspace: bool,
 }
 
 /// What a call leaves behind, under its number. Dropping it gives that up.

@@ -117,9 +117,10 @@ impl Worker {
         let resumption = self.resumption.clone();
         let (calls, is_write) = (self.calls.clone(), call.is_write());
         let open = self.open()?;
+        let names_keyspace = call.keyspace.as_ref().is_some_and(|name| !name.is_empty());
         let (client, keyspace) = (open.client.clone(), open.keyspace(call.keyspace));
         let task = tokio::spawn(async move {
-            let caller = Caller { calls: &calls, id };
+            let caller = Caller { calls: &calls, id, names_keyspace };
             let running =
                 pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
             let result = catch_panic(TRACE.scope(call.trace, running), is_write).await;
@@ -264,7 +265,7 @@ mod tests {
         let deadline = Deadline { at: Instant::now() + timeout, timeout, is_explicit: true };
         let open = worker.open()?;
         let (client, keyspace) = (open.client.clone(), open.keyspace(None));
-        let caller = Caller { calls: &worker.calls, id: 0 };
+        let caller = Caller { calls: &worker.calls, id: 0, names_keyspace: false };
         match execute(&client, &worker.resumption, caller, keyspace, kind, deadline).await? {
             Answer::Page(page) => Ok(page.resume_token),
             Answer::Deleted(progress) => Ok(progress.resume_token),

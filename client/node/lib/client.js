@@ -43,7 +43,7 @@ class Client extends Keyspace {
     const settings = withOptions({ seeds: joined }, options, RULES.client);
     const handle = mailbox().open(settings, memoryClusters.get(Object(seeds)));
     const { consistency, maxStalenessMs, anyReplica } = settings;
-    super(handle, "default", { consistency, maxStalenessMs, anyReplica });
+    super(handle, "default", { consistency, maxStalenessMs, anyReplica }, false);
     this.#handle = handle;
   }
 

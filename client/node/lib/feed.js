@@ -286,7 +286,7 @@ class Queue {
   /**
    * Not for applications: use `queue()`.
    * @param {Handle} handle
-   * @param {{ keyspace: string, name: string }} fields
+   * @param {{ keyspace: string, isNamed: boolean, name: string }} fields
    */
   constructor(handle, fields) {
     this.#handle = handle;
@@ -407,7 +407,7 @@ class Subscription {
   /**
    * Not for applications: use `subscribe()`.
    * @param {Handle} handle
-   * @param {{ keyspace: string, name: string }} fields
+   * @param {{ keyspace: string, isNamed: boolean, name: string }} fields
    */
   constructor(handle, fields) {
     this.#handle = handle;

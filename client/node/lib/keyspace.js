@@ -39,17 +39,20 @@ class Keyspace {
   #handle;
   #name;
   #freshness;
+  #isNamed;
 
   /**
    * Not for applications: use `new Client()` and `keyspace()`.
    * @param {Handle} handle
    * @param {string} name
    * @param {Freshness} freshness
+   * @param {boolean} [isNamed] False for a client, whose keyspace nobody has chosen.
    */
-  constructor(handle, name, freshness) {
+  constructor(handle, name, freshness, isNamed = true) {
     this.#handle = handle;
     this.#name = name;
     this.#freshness = freshness;
+    this.#isNamed = isNamed;
   }
 
   /**
@@ -362,7 +365,8 @@ class Keyspace {
    * @returns {Subscription}
    */
   subscribe(name) {
-    return new Subscription(this.#handle, { keyspace: this.#name, name: text(name, "the name") });
+    const fields = { keyspace: this.#name, isNamed: this.#isNamed, name: text(name, "the name") };
+    return new Subscription(this.#handle, fields);
   }
 
   /**
@@ -372,7 +376,8 @@ class Keyspace {
    * @returns {Queue}
    */
   queue(name) {
-    return new Queue(this.#handle, { keyspace: this.#name, name: text(name, "the name") });
+    const fields = { keyspace: this.#name, isNamed: this.#isNamed, name: text(name, "the name") };
+    return new Queue(this.#handle, fields);
   }
 
   /**

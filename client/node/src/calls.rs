@@ -44,7 +44,8 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
         b"close" => Kind::Close,
         _ => return Err(malformed("the kind of a call")),
     };
-    let keyspace = fields.slice("keyspace").filter(|name| *name != b"default");
+    let is_named = fields.flag("isNamed").unwrap_or_default();
+    let keyspace = fields.slice("keyspace").filter(|name| is_named || *name != b"default");
     let keyspace = keyspace.map(|name| Arc::from(String::from_utf8_lossy(name)));
     let trace = fields.text("traceparent").and_then(|text| TraceContext::parse(&text));
     Ok(Call { keyspace, timeout: fields.duration("timeoutMs"), trace, kind })

@@ -94,6 +94,16 @@ test("on a real node", async (t) => {
   await runCases(t, new Client(seeds, { timeoutMs: 30_000 }));
 });
 
+test("the keyspace default can be named", async (t) => {
+  const kv = inMemory(t).kv;
+  await kv.createKeyspace("indexed");
+  assert.ok(await kv.keyspace("indexed").subscribe("indexer").create());
+  const named = kv.keyspace("default").subscribe("indexer");
+  await assert.rejects(named.remove(), /belongs to keyspace/);
+  await assert.rejects(named.consume().next(), /belongs to keyspace/);
+  assert.ok(await kv.subscribe("indexer").remove());
+});
+
 test("an unread watch holds little memory, and leaves no stream", async (t) => {
   const { seeds, http } = await realNode(t, { secured: false });
   const hasWatches = (count) => async () =>

@@ -62,6 +62,8 @@ class BaseClient:
     _view: tuple[str, Consistency | None, Duration | None, bool]
     # Whether the connections belong to another client, so that `with` must leave them open.
     _is_borrowed = False
+    # Whether it comes from `keyspace`, so that even `default` counts as named.
+    _is_named = False
 
     def __init__(
         self,
@@ -142,7 +144,7 @@ class BaseClient:
 
     def keyspace(self, name: str) -> Self:
         """Returns a client for another keyspace, with the same connections and session."""
-        return self._with_view((name, *self._view[1:]))
+        return self._with_view((name, *self._view[1:]), is_named=True)
 
     def with_consistency(
         self,
@@ -155,12 +157,14 @@ class BaseClient:
         return self._with_view((self._view[0], consistency, max_staleness, any_replica))
 
     def _attach(self, handle: Handle, settings: dict[str, Any] | None, view: Any) -> None:
-        self._calls = Calls(handle, *view)
+        calls = Calls(handle, *view)
+        self._calls = calls.in_keyspace(view[0]) if self._is_named else calls
         self._handle, self._settings, self._view = handle, settings, view
 
-    def _with_view(self, view: Any) -> Self:
+    def _with_view(self, view: Any, is_named: bool = False) -> Self:
         client = object.__new__(type(self))
         vars(client).update(vars(self))
+        client._is_named |= is_named
         client._attach(self._handle, self._settings, view)
         client._is_borrowed = True
         return client

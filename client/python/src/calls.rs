@@ -52,7 +52,8 @@ pub(crate) struct Call {
 #[pyclass(frozen, module = "coracle_kv._native")]
 pub(crate) struct Calls {
     handle: Arc<bridge::Handle>,
-    keyspace: Arc<str>,
+    /// `None` for the keyspace `default`, unless it comes from `in_keyspace`.
+    keyspace: Option<Arc<str>>,
     consistency: Option<Consistency>,
     any_replica: bool,
 }
@@ -109,7 +110,9 @@ impl Calls {
     ) -> PyResult<Calls> {
         Ok(Calls {
             handle: handle.get().0.clone(),
-            keyspace: text("keyspace", keyspace)?.into(),
+            keyspace: Some(text("keyspace", keyspace)?)
+                .filter(|name| name != "default")
+                .map(Arc::from),
             consistency: arguments::consistency(consistency, max_staleness)?,
             any_replica: flag("any_replica", any_replica)?,
         })
@@ -117,14 +120,14 @@ impl Calls {
 
     #[getter]
     fn name(&self) -> String {
-        self.keyspace.to_string()
+        self.keyspace.as_deref().unwrap_or("default").to_owned()
     }
 
     /// Returns the same calls on another keyspace.
     fn in_keyspace(&self, name: &Object<'_>) -> PyResult<Calls> {
         Ok(Calls {
             handle: self.handle.clone(),
-            keyspace: text("keyspace", name)?.into(),
+            keyspace: Some(text("keyspace", name)?.into()),
             consistency: self.consistency,
             any_replica: self.any_replica,
         })
@@ -345,7 +348,7 @@ impl Calls {
     /// Prepares a call on the keyspace. It is checked now, so that a pipeline with an invalid
     /// operation sends none.
     fn timed(&self, kind: Kind, timeout: &Object<'_>) -> PyResult<Call> {
-        let keyspace = Some(self.keyspace.clone());
+        let keyspace = self.keyspace.clone();
         let (py, timeout) = (timeout.py(), optional("timeout", timeout, duration)?);
         let call = bridge::Call { keyspace, timeout, trace: None, kind };
         call.check().map_err(|failure| refused(py, failure))?;
@@ -353,10 +356,7 @@ impl Calls {
     }
 
     fn untimed(&self, kind: Kind) -> Call {
-        self.prepare(bridge::Call {
-            keyspace: Some(self.keyspace.clone()),
-            ..bridge::Call::new(kind)
-        })
+        self.prepare(bridge::Call { keyspace: self.keyspace.clone(), ..bridge::Call::new(kind) })
     }
 
     fn prepare(&self, call: bridge::Call) -> Call {

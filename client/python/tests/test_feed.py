@@ -18,6 +18,7 @@ from coracle_kv import (
     Resolved,
     Touch,
 )
+from coracle_kv.testing import MemoryCluster
 from programs import run, until
 
 NAMES = (f"feed-{number}" for number in itertools.count())
@@ -121,6 +122,20 @@ def test_a_failed_delivery_comes_again(clients):
         assert await kv.subscribe(name).dead_letters() == []
 
     asyncio.run(main())
+
+
+def test_the_keyspace_default_can_be_named(clients: tuple[Client, AsyncClient, str]) -> None:
+    kv, _, name = clients
+    assert kv.subscribe(name).create()
+    with pytest.raises(InvalidArgumentError, match="belongs to keyspace"):
+        kv.keyspace("default").with_consistency("any").subscribe(name).remove()
+
+
+def test_a_client_reaches_the_subscription_of_any_keyspace(coracle: MemoryCluster) -> None:
+    kv = coracle.client()
+    kv.create_keyspace("orders")
+    assert kv.keyspace("orders").subscribe("indexer").create()
+    assert kv.subscribe("indexer").remove()
 
 
 def test_small_operations_and_cached_reads(clients):
