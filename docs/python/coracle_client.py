@@ -38,6 +38,8 @@ QUEUE_WRITES = ("Push", "Take", "Extend", "Finish", "Fail")
 BAD_BIRTH = ("RETRY_WINDOW_PASSED", "CLOCK_OUT_OF_BOUND")
 # Reasons of RESOURCE_EXHAUSTED that last until an operator acts or data is deleted.
 LASTING = ("DISK_FULL", "QUOTA_EXCEEDED")
+# The header without which a shard map shows only the ring "default".
+RINGS = ("coracle-rings", "1")
 OPTIONS = [
     # Every node's certificate has this name.
     ("grpc.default_authority", "node.coracle.internal"),
@@ -147,18 +149,32 @@ class Client:
 
     def increment(self, key: bytes, by: int = 1, keyspace: str = "") -> int:
         """Adds to a decimal counter; returns the new value."""
-        operation = kv_pb2.Operation(key=key, increment=kv_pb2.IncrementOperation(by=by))
+        increment = kv_pb2.IncrementKeepTtlOperation(by=by)
+        operation = kv_pb2.Operation(key=key, increment_keep_ttl=increment)
         request = kv_pb2.WriteRequest(keyspace=keyspace, operations=[operation])
         return self.write("Write", request).results[0].counter
 
     def create_queue(self, queue: str) -> None:
-        """Creates a queue unless it exists. The first queue of a cluster needs the role admin."""
-        shard_map = self.call(self.clusters, "GetMap", cluster_pb2.GetMapRequest()).map
-        if all(keyspace.name != "queues" for keyspace in shard_map.keyspaces):
+        """Creates a queue unless it exists. The first queue of a cluster needs the role admin.
+
+        With several rings, it refuses a new one: this client's queues are in the ring "default".
+        """
+        request, marker = cluster_pb2.GetMapRequest(), f"{queue}/created".encode()
+        shard_map = self.call(self.clusters, "GetMap", request, headers=[RINGS]).map
+        has_queues = any(keyspace.name == "queues" for keyspace in shard_map.keyspaces)
+        if any(ring.id != 0 for ring in shard_map.rings):
+            if has_queues and self.get(marker, "queues") is not None:
+                return
+            raise ValueError(
+                f"the cluster has several rings, and none is named for the new queue {queue!r}: "
+                f"run `coracle queue create {queue} -k default`, or for another ring, send "
+                'requests with the keyspace "queues-RING"'
+            )
+        if not has_queues:
             rule = cluster_pb2.EntityRule(delimiter=ord("/"))
             create = cluster_pb2.CreateKeyspaceRequest(name="queues", entity_rule=rule)
             self.call(self.clusters, "CreateKeyspace", create)
-        self.put(f"{queue}/created".encode(), b"", "queues")
+        self.put(marker, b"", "queues")
 
     def push(self, queue: str, body: bytes, delay_ms: int = 0) -> str:
         """Adds a task; returns its id."""
@@ -220,21 +236,22 @@ class Client:
         request: Any,
         first: int | None = None,
         renew: Callable[[], None] | None = None,
+        headers: Sequence[tuple[str, str]] = (),
     ) -> Any:
         """Calls node `first`, or a random node, and retries transient failures on another.
 
-        `renew` gives the request a new id.
+        `renew` gives the request a new id. `headers` are sent besides the client's own.
         """
         # A take that may wait needs that time on top of the usual limits.
         idle = min(getattr(request, "wait_ms", 0), WAIT_MS_MAX) / 1000
         deadline, attempt, nodes = time.monotonic() + idle + CALL_TIMEOUT, 0, self.order(first)
         # The outcome of the attempts so far. A later refusal does not undo an earlier attempt.
-        outcome = "not_applied"
+        outcome, metadata = "not_applied", [*self.headers, *headers]
         while True:
             node = nodes[attempt % len(nodes)]
             try:
                 send = getattr(stubs[node], method)
-                answer = send(request, timeout=idle + ATTEMPT_TIMEOUT, metadata=self.headers)
+                answer = send(request, timeout=idle + ATTEMPT_TIMEOUT, metadata=metadata)
                 if method in ("Scan", "DeleteRange"):
                     pages = []
                     for page in answer:

@@ -77,6 +77,24 @@ class Scripted(unittest.TestCase):
         self.node, self.client = node, model.Client(["scripted"])
 
 
+class Requests(Scripted):
+    def test_an_increment_has_a_kind_that_older_nodes_know(self) -> None:
+        self.node.Write.return_value = model.kv_pb2.WriteResponse(results=[{"counter": 1}])
+        self.client.increment(b"k")
+        (operation,) = self.node.Write.call_args.args[0].operations
+        self.assertEqual(operation.WhichOneof("kind"), "increment_keep_ttl")
+
+    def test_no_queue_is_created_in_one_of_several_rings(self) -> None:
+        shard_map = model.cluster_pb2.ShardMap(keyspaces=[{"name": "queues"}], rings=[{"id": 7}])
+        self.node.GetMap.return_value.map = shard_map
+        self.node.Get.side_effect = [model.kv_pb2.GetResponse(entry=it) for it in (None, {})]
+        with self.assertRaisesRegex(ValueError, "coracle queue create new -k default"):
+            self.client.create_queue("new")
+        self.client.create_queue("existing")
+        self.assertIn(model.RINGS, self.node.GetMap.call_args.kwargs["metadata"])
+        self.node.Put.assert_not_called()
+
+
 class Retries(Scripted):
     def put(self, *answers: Any) -> tuple[str, list[tuple[int, int, int]]]:
         """Returns the outcome of a put, and each attempt's client id, sequence number and birth."""
