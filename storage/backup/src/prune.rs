@@ -272,16 +272,23 @@ async fn check_present(base: &Base) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes one base without any check. The last base of a series takes the series' probes, records
-/// of verification and sign of a mount with it. After an interruption, call it again.
+/// Removes one base without any check. The last base of a series takes the series' probes and records
+/// of verification with it. After an interruption, call it again.
 pub async fn remove(bucket: &dyn Bucket, base: &BaseName) -> Result<(), Error> {
     remove_objects(bucket, base).await?;
     if !catalog::has_bases(bucket, base.series.clone()).await? {
-        if bucket.url().is_folder() {
-            bucket.delete(&layout::sign_of_mount(&base.series)).await?;
-        }
         empty_folder(bucket, &layout::probes(&base.series)).await?;
         empty_folder(bucket, &layout::verifications(&base.series)).await?;
+    }
+    Ok(())
+}
+
+/// Like [`remove`], for an operator: the last base of a series also takes its sign of a mount. A
+/// cluster that removes a failed first base still needs that sign for its deltas.
+pub async fn remove_with_sign(bucket: &dyn Bucket, base: &BaseName) -> Result<(), Error> {
+    remove(bucket, base).await?;
+    if bucket.url().is_folder() && !catalog::has_bases(bucket, base.series.clone()).await? {
+        bucket.delete(&layout::sign_of_mount(&base.series)).await?;
     }
     Ok(())
 }

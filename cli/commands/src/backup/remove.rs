@@ -63,7 +63,7 @@ pub(super) async fn remove(args: &RemoveBackup, output: &Output) -> Result<(), F
     // Oldest first, so that an interruption leaves the most useful bases.
     for (done, name) in selected.iter().enumerate() {
         progress.update(|| format!("{done} of {} bases deleted", selected.len()));
-        let removed = prune::remove(&*location.bucket, name).await;
+        let removed = prune::remove_with_sign(&*location.bucket, name).await;
         removed
             .map_err(|error| failure(format!("delete {}", NameView::of(name).text()), &error))?;
     }

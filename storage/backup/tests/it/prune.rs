@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::prune::{self, Restores, Retention};
-use coracle_backup::{Error, Keys, layout, verify};
+use coracle_backup::{BucketUrl, Buckets, Error, Keys, layout, verify};
 use futures_util::future::BoxFuture;
 
 use crate::fixture::{Backup, bad_object, sendable};
@@ -139,6 +139,19 @@ async fn removing_every_base_leaves_nothing() {
         sendable(prune::remove(&*backup.bucket, base)).await.unwrap();
     }
     assert!(backup.store.objects().is_empty());
+}
+
+#[tokio::test]
+async fn only_an_operator_removes_the_sign_of_a_mount() {
+    let backup = Backup::new();
+    let base = backup.write("a", 1);
+    let folder = backup.store.open(&BucketUrl::parse("/mnt/backup").unwrap()).unwrap();
+    folder.put(&layout::sign_of_mount(&base.series), Bytes::new()).await.unwrap();
+    let has_sign = || backup.store.objects().keys().any(|name| name.ends_with("/begun"));
+    prune::remove(&*folder, &base).await.unwrap();
+    assert!(has_sign());
+    prune::remove_with_sign(&*folder, &base).await.unwrap();
+    assert!(!has_sign());
 }
 
 #[tokio::test]
