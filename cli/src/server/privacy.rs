@@ -12,9 +12,13 @@ use rustix::fs::Mode;
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
 
-/// Makes private all files that this process creates, also those of RocksDB.
+/// Closes to other users all files that this process creates.
+///
+/// The group may still read, since a directory in a backup's folder must get that right at its
+/// creation: a later `chmod` can clear its setgid bit. `RealFs` keeps the group from the node's own
+/// files, and from the directories that hold those of RocksDB.
 pub(super) fn protect_new_files() {
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    rustix::process::umask(Mode::WGRP | Mode::RWXO);
 }
 
 /// Makes the existing data directory and audit files private. Call it after the node has accepted

@@ -542,8 +542,9 @@ fn check_empty(dir: &Path, names: &[String]) -> Result<(), Error> {
 #[allow(clippy::disallowed_methods, reason = "an OS file lock; the simulation takes none")]
 fn lock(dir: &Path) -> Result<std::fs::File, Error> {
     let path = dir.join(LOCK);
-    let open =
-        std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+    let mut options = std::fs::OpenOptions::new();
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let open = options.read(true).write(true).create(true).truncate(false).open(&path);
     let mut file = open.map_err(|error| Error::io(&path, error))?;
     match file.try_lock() {
         Ok(()) => {}

@@ -4,7 +4,7 @@ pub mod faulty;
 
 use std::fs as real;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -167,7 +167,7 @@ pub fn write_file_atomic(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<(
     fs.sync_dir(dir)
 }
 
-/// The operating system's file system.
+/// The operating system's file system. What it creates is private to the process's user.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct RealFs;
 
@@ -175,6 +175,18 @@ struct RealFile(real::File);
 
 /// Size of each write of zeros where `fallocate` is unsupported.
 const ZEROS_BYTES: u64 = 1 << 20;
+
+/// Returns the mode of a new file. The group's bits limit an ACL that it inherits from its directory,
+/// such as that of an audit log's shipper.
+fn mode_of_new(path: &Path) -> u32 {
+    #[cfg(target_os = "linux")]
+    if rustix::fs::getxattr(path.with_file_name("."), "system.posix_acl_default", &mut [0_u8; 0])
+        .is_ok()
+    {
+        return 0o660;
+    }
+    0o600
+}
 
 #[allow(clippy::disallowed_methods, reason = "this implements the env")]
 impl Fs for RealFs {
@@ -187,14 +199,14 @@ impl Fs for RealFs {
                 options.write(true);
             }
             OpenMode::CreateNew => {
-                options.write(true).create_new(true);
+                options.write(true).create_new(true).mode(mode_of_new(path));
             }
         }
         Ok(Arc::new(RealFile(options.open(path)?)))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        real::create_dir_all(path)
+        real::DirBuilder::new().recursive(true).mode(0o700).create(path)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {

@@ -49,6 +49,11 @@ async fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     };
     succeeds("init --nodes 1 --shards 2").await;
     succeeds("put a 1").await;
+    for entry in data.read_dir().unwrap().flatten() {
+        assert_eq!(entry.metadata().unwrap().mode() & 0o077, 0, "{entry:?}");
+    }
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.id().unwrap())).unwrap();
+    assert!(status.contains("Umask:\t0027"), "a backup's directories need the group's bits");
     let modes =
         [data.join("IDENTITY"), data, audit].map(|it| it.metadata().unwrap().mode() & 0o777);
     assert_eq!(modes, [0o600, 0o700, 0o640], "other users can read nothing");
