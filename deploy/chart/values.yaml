@@ -161,6 +161,9 @@ monitoring:
   # The labels by which your Prometheus selects them.
   labels: {}
   interval: 15s
+  # Name of a Secret with the keys `token` and `trust.pem`, with which Prometheus scrapes over HTTPS.
+  # A token with the role `monitor` shows the names of queues and subscriptions.
+  tokenSecret: ""
   # The rules and the dashboard cover all clusters: enable them in one release only.
   rules: true
   dashboard: true

@@ -363,6 +363,12 @@ fn monitoring_files_arrive_whole() {
     assert!(rules.contains("https://wiki.example.org/runbooks#slow") && !rules.contains("file://"));
     let monitor = rendered.find("PodMonitor", "");
     assert_eq!(monitor["spec"]["selector"], rendered.find("StatefulSet", "")["spec"]["selector"]);
+    assert!(monitor["spec"]["podMetricsEndpoints"][0]["scheme"].is_null());
+    let secured = Rendered::new("production", "monitoring.tokenSecret=scraper");
+    let endpoint = &secured.find("PodMonitor", "")["spec"]["podMetricsEndpoints"][0];
+    assert_eq!(endpoint["scheme"], "https");
+    assert_eq!(endpoint["authorization"]["credentials"]["name"], "scraper");
+    assert_eq!(endpoint["tlsConfig"]["serverName"], coracle_proto::credentials::NODE_NAME);
     for object in [dashboard, rule, monitor] {
         assert_eq!(object["metadata"]["labels"]["release"], json!("prometheus"));
     }

@@ -12,6 +12,15 @@ spec:
     - port: http
       path: /metrics
       interval: {{ .interval }}
+      {{- with .tokenSecret }}
+      scheme: https
+      authorization:
+        credentials: {name: {{ quote . }}, key: token}
+      tlsConfig:
+        serverName: node.coracle.internal
+        ca:
+          secret: {name: {{ quote . }}, key: trust.pem}
+      {{- end }}
       relabelings:
         # The default is the pod's address, with which each restart would begin new series.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
