@@ -8,7 +8,7 @@ mod issuer;
 pub mod revoke;
 pub mod limit;
 pub mod usage;
-mod letters;
+pub(crate) mod letters;
 pub mod erase;
 pub(crate) mod deletion;
 

@@ -22,6 +22,7 @@ mod poll;
 pub mod peers;
 pub mod snapshot;
 mod walk;
+pub mod letters;
 pub mod subscriptions;
 pub mod retention;
 pub mod queues;

@@ -10,13 +10,15 @@ use coracle_proto::peer::access_call::Kind;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use coracle_proto::v1::access_service_server::AccessService;
+use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, peer};
 use coracle_server_control::ControlPlane;
 use coracle_server_request::context::RequestContext;
+use coracle_server_request::feed::letters;
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{
-    self, ALL_KEYSPACES, ALL_KEYSPACES_NAME, Access, Caller, Keys, Need, change,
+    self, ALL_KEYSPACES, ALL_KEYSPACES_NAME, Access, Caller, Keys, Need, Rights, change,
 };
 use prost::Message;
 use tokio::time::Instant;
@@ -67,6 +69,10 @@ impl AccessService for AccessApi {
             *keyspace = Some(self.resolve(name).await?);
         }
         let (policy, mut within) = (self.access.policy(), ALL_KEYSPACES);
+        if is_safeguard_in_force(&change, &policy, &rights) {
+            let revision = policy.revision;
+            return Ok(Response::new(v1::ChangePolicyResponse { revision, ..Default::default() }));
+        }
         for need in change::needs(&change, &policy) {
             rights.authorize_always(action, &need)?;
             if !rights.passes_always(&Need::cluster(Role::Admin)) {
@@ -141,7 +147,10 @@ impl AccessService for AccessApi {
             prefix_hash: Bytes::copy_from_slice(&hash.0),
             erased_at_ms: 0,
         };
-        let act = self.call(Kind::RecordErasure, &erasure, ALL_KEYSPACES);
+        let act = async {
+            let recorded = self.call(Kind::RecordErasure, &erasure, ALL_KEYSPACES).await?;
+            self.erase_letters(&rights, keyspace_name, prefix).await.map(|()| recorded)
+        };
         Ok(Response::new(rights.audited(action, detail, act).await?))
     }
 
@@ -151,6 +160,26 @@ impl AccessService for AccessApi {
     ) -> Result<Response<v1::ListErasuresResponse>, Status> {
         authorize_reading(&request)?;
         Ok(Response::new(self.call(Kind::ListErasures, request.get_ref(), ALL_KEYSPACES).await?))
+    }
+}
+
+/// Returns whether a keyspace's administrator asks for a revocation or for auditing that is in force.
+/// Its restore needs to know that, and it may neither read the policy nor make such a change.
+fn is_safeguard_in_force(change: &Change, policy: &v1::Policy, rights: &Rights) -> bool {
+    if rights.passes_always(&Need::cluster(Role::Admin)) || !rights.administers_a_keyspace() {
+        return false;
+    }
+    match change {
+        Change::RevokeKey(key) => policy.revoked.iter().any(|it| it.key_hash == key.key_hash),
+        &Change::SetAudit(v1::AuditRule { keyspace: Some(ref keyspace), reads, writes }) => {
+            let id = keyspace.id;
+            (id == ALL_KEYSPACES
+                || rights.has(&Need { keyspace: id, ..Need::cluster(Role::Admin) }))
+                && (reads || writes)
+                && (!reads || rights.audits(id, false))
+                && (!writes || rights.audits(id, true))
+        }
+        _ => false,
     }
 }
 
@@ -171,6 +200,27 @@ impl AccessApi {
             _ => self.router.keyspace_id(name, &RequestContext::client(None)).await?,
         };
         Ok(v1::KeyspaceRef { name: name.to_owned(), id })
+    }
+
+    /// Deletes the dead letters of an erased prefix, unless the caller may do so itself.
+    async fn erase_letters(&self, rights: &Rights, name: &str, prefix: &[u8]) -> Result<(), Fault> {
+        self.router.refresh(Instant::now() + CONTROLLER_TIMEOUT).await;
+        let map = self.router.current_map()?;
+        let Some(queues) = map.keyspace(name).and_then(|it| map.ring(it.ring).queues()) else {
+            return Ok(());
+        };
+        let may = |role| rights.passes(&Need { keyspace: queues.id.0, ..Need::cluster(role) });
+        if may(Role::Scan) && may(Role::Write) {
+            return Ok(());
+        }
+        letters::erase(&self.router, &queues.name, name, prefix).await.map_err(|mut fault| {
+            fault.message = format!(
+                "the erasure is recorded, but its dead letters are not all deleted ({}): erase \
+                 again, or let a principal with admin on * do so",
+                fault.message
+            );
+            fault
+        })
     }
 
     async fn call<A: Message + Default>(

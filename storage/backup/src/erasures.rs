@@ -189,6 +189,18 @@ impl Erasures {
         }
         erased
     }
+
+    /// Returns the erased prefixes of every keyspace that has some, by name. `keyspaces` are those
+    /// of the base; dead letters may name others too.
+    pub fn by_name(&self, keyspaces: &[v1::Keyspace]) -> BTreeMap<String, Erased> {
+        let names: BTreeSet<&String> = self.known.iter().map(|it| &it.keyspace).collect();
+        let of = |name: &String| {
+            let absent = v1::Keyspace { name: name.clone(), ..Default::default() };
+            let keyspace = keyspaces.iter().find(|it| it.name == *name).unwrap_or(&absent);
+            (name.clone(), self.of(keyspace, None))
+        };
+        names.into_iter().map(of).filter(|(_, erased)| !erased.0.is_empty()).collect()
+    }
 }
 
 impl Erased {

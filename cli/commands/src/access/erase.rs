@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_client::admin::access::Erasure;
 use coracle_client::{Client, Consistency, ErrorKind, NodeId};
 use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, name_in};
+use coracle_proto::formats;
 use serde::Serialize;
 
 use crate::admin::progress::now_ms;
@@ -27,7 +28,8 @@ const HELD_MAX: Duration = Duration::from_millis(7 * DAY_MS + 60_000);
 struct ErasedView {
     #[serde(flatten)]
     deleted: Summary,
-    dead_letters: u64,
+    /// `None` if the caller may not read the queues.
+    dead_letters: Option<u64>,
     /// `None` if no node reported how soon it forgets.
     gone_by_ms: Option<u64>,
     unreached_nodes: Vec<NodeId>,
@@ -55,8 +57,8 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         prompt::confirm_keyspace(&name, &what, "pass --yes", output).await?;
     }
     let Connection { client, access } = Connection::open(global).await?;
-    let map = client.admin().map().await;
-    let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
+    let map = client.admin().diagnosis().map_with_wire().await;
+    let (map, wire) = map.map_err(|error| Failure::call("read the shard map", &error))?;
     let Some(keyspace) = map.keyspaces.iter().find(|keyspace| keyspace.name == name) else {
         let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
         return Err(failure.next("coracle keyspace ls"));
@@ -72,7 +74,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     let deleted = deleted.map_err(incomplete)?;
     let (dead_letters, queues) =
         erase_letters(&client, &name, &prefix).await.map_err(incomplete)?;
-    let copies = map.keyspaces.iter().filter(|it| dead_letters > 0 && it.name == queues);
+    let copies = map.keyspaces.iter().filter(|it| dead_letters != Some(0) && it.name == queues);
     let history = copies.map(|it| it.history).fold(keyspace.history, Duration::max);
     let view = ErasedView {
         deleted,
@@ -81,11 +83,16 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         unreached_nodes: recorded.unreached_nodes,
     };
     output.item("Erased", &view, || {
-        let letters = (dead_letters > 0).then(|| count_of(dead_letters, "dead letter"));
+        let letters = dead_letters.filter(|it| *it > 0).map(|it| count_of(it, "dead letter"));
         let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
         let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
         format!("{}{letters}{}", view.deleted.text(), gone.unwrap_or_default())
     })?;
+    if dead_letters.is_none() && wire.active_version < formats::SAFE_DEFAULTS {
+        let what = "until the upgrade is finalized, dead letters may keep the erased values";
+        let next = "let a principal with admin on * rerun the command";
+        return Err(Failure::new(Exit::Denied, what).next(next));
+    }
     if view.unreached_nodes.is_empty() {
         return Ok(());
     }
@@ -95,34 +102,30 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         .next("start or upgrade these nodes and rerun the command, or wipe their disks"))
 }
 
-/// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them.
+/// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them. The
+/// number is `None` if the caller may not: the node has then deleted them with the erasure's record.
 async fn erase_letters(
     client: &Client,
     keyspace: &str,
     prefix: &[u8],
-) -> Result<(u64, String), Failure> {
+) -> Result<(Option<u64>, String), Failure> {
     let all = rings::list(client).await?;
-    let Some(ring) = rings::of_keyspace(&all, keyspace) else { return Ok(Default::default()) };
+    let Some(ring) = rings::of_keyspace(&all, keyspace) else {
+        return Ok((Some(0), String::new()));
+    };
     let [queues, subscriptions] = [QUEUES, SUBSCRIPTIONS].map(|base| name_in(base, &ring.name));
     if !ring.keyspaces.contains(&queues) {
-        return Ok(Default::default());
+        return Ok((Some(0), queues));
     }
     let store = client.keyspace(&queues).with_consistency(Consistency::Linearizable);
-    match letters::erase(&store, keyspace, prefix).await {
-        Ok(deleted) => Ok((deleted, queues)),
+    match letters::erase(&store, |it| it.keyspace == keyspace && it.key.starts_with(prefix)).await {
+        Ok(deleted) => Ok((Some(deleted), queues)),
         Err(error) if error.kind() != ErrorKind::NotAllowed => {
             Err(Failure::call("delete the dead letters", &error).next("rerun the command"))
         }
         // A ring without subscriptions makes no letters.
-        Err(_) if !ring.keyspaces.contains(&subscriptions) => Ok(Default::default()),
-        Err(_) => {
-            let what = format!(
-                "the keys are deleted, but this caller may not delete their dead letters in {queues}"
-            );
-            let next =
-                format!("rerun the command as a caller that also has scan,write on {queues}");
-            Err(Failure::new(Exit::Denied, what).next(next))
-        }
+        Err(_) if !ring.keyspaces.contains(&subscriptions) => Ok((Some(0), queues)),
+        Err(_) => Ok((None, queues)),
     }
 }
 

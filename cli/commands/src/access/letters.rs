@@ -2,7 +2,10 @@
 //!
 //! Letters outlive their subscription, so they are found by the names of their queues.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use coracle_backup::erasures::Erased;
 use coracle_client::{Error, KeyValue, Keyspace};
 use coracle_proto::entity::successor;
 use coracle_proto::{queue, v1};
@@ -12,8 +15,35 @@ use prost::Message;
 /// Deletes in flight. Further ones wait.
 const DELETES_MAX: usize = 64;
 
-/// Deletes from `queues` the letters about the keys of `keyspace` with `prefix`, and counts them.
-pub(super) async fn erase(queues: &Keyspace, keyspace: &str, prefix: &[u8]) -> Result<u64, Error> {
+/// The erasures that a restore or a failover repeats for letters.
+#[derive(Clone)]
+pub(crate) struct ErasedLetters {
+    /// The erased prefixes of each keyspace, by name.
+    pub(crate) erased: BTreeMap<String, Erased>,
+    /// The version of the restored state. Letters about later changes stay.
+    pub(crate) version: u64,
+}
+
+impl ErasedLetters {
+    /// Returns whether a letter is about an erased key.
+    pub(crate) fn covers(&self, letter: &v1::FailedChange) -> bool {
+        let erased = self.erased.get(&letter.keyspace);
+        letter.version <= self.version
+            && erased.is_some_and(|it| it.covers(&letter.key, letter.version))
+    }
+
+    /// Returns whether an entry of a keyspace of queues is such a letter.
+    pub(crate) fn covers_entry(&self, key: &[u8], value: &Bytes) -> bool {
+        letter_in(key, value).is_some_and(|letter| self.covers(&letter))
+    }
+}
+
+/// Deletes from `queues` the letters that match, and counts them.
+pub(crate) async fn erase(
+    queues: &Keyspace,
+    matches: impl Fn(&v1::FailedChange) -> bool,
+) -> Result<u64, Error> {
+    let matches = |it: &KeyValue| letter_in(&it.key, &it.value).is_some_and(|it| matches(&it));
     let (mut start, mut deleted) = (Some(Bytes::new()), 0);
     // One key names a queue, so the tasks of other queues are never read.
     while let Some(from) = start
@@ -25,7 +55,7 @@ pub(super) async fn erase(queues: &Keyspace, keyspace: &str, prefix: &[u8]) -> R
         };
         let entity = first.key.slice(..=slash);
         if entity.ends_with(b"-failed/") {
-            deleted += erase_in(queues, &entity, |it| is_about(it, keyspace, prefix)).await?;
+            deleted += erase_in(queues, &entity, &matches).await?;
         }
         start = successor(&entity).map(Bytes::from);
     }
@@ -55,9 +85,9 @@ async fn erase_in(
     }
 }
 
-fn is_about(task: &KeyValue, keyspace: &str, prefix: &[u8]) -> bool {
-    let letter = queue::decode(task.value.clone()).map(|task| v1::FailedChange::decode(task.body));
-    matches!(letter, Ok(Ok(letter)) if letter.keyspace == keyspace && letter.key.starts_with(prefix))
+fn letter_in(key: &[u8], value: &Bytes) -> Option<v1::FailedChange> {
+    key.split(|byte| *byte == b'/').next().filter(|name| name.ends_with(b"-failed"))?;
+    v1::FailedChange::decode(queue::decode(value.clone()).ok()?.body).ok()
 }
 
 #[cfg(test)]
@@ -86,7 +116,9 @@ mod tests {
             let letter = v1::FailedChange { keyspace, key, ..Default::default() };
             queues.put(task, queue::new_record(letter.encode_to_vec().into(), 1)).await.unwrap();
         }
-        assert_eq!(erase(&queues, "shop", b"user/42/").await.unwrap(), 2);
+        let matches =
+            |it: &v1::FailedChange| it.keyspace == "shop" && it.key.starts_with(b"user/42/");
+        assert_eq!(erase(&queues, matches).await.unwrap(), 2);
         for (task, _, _, stays) in tasks {
             assert_eq!(queues.get(task.clone()).await.unwrap().is_some(), stays, "{task:?}");
         }

@@ -16,6 +16,8 @@ use coracle_proto::v1;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
+use crate::access::letters::ErasedLetters;
+
 use super::decide::{Expiry, Item};
 use super::files::{Download, downloads};
 use super::plan::Plan;
@@ -52,6 +54,7 @@ pub(super) struct Pass {
     pub(super) writer: Arc<Writer>,
     /// In the order of the plan's keyspaces.
     pub(super) erased: Vec<Erased>,
+    pub(super) letters: ErasedLetters,
     pub(super) renumbering: Option<v1::LoadRenumbering>,
     /// Bytes of keys and values done, including those of files in progress.
     pub(super) bytes_done: Arc<AtomicU64>,
@@ -144,7 +147,8 @@ impl Pass {
             let Record { keyspace: id, key, value, version, expires_at_ms } = record?;
             let Some(keyspace) = self.plan.index_of_record(id, &key) else { continue };
             bytes += (key.len() + value.len()) as u64 + ITEM_OVERHEAD_BYTES;
-            let is_erased = self.erased[keyspace].covers(&key, version);
+            let is_erased = self.erased[keyspace].covers(&key, version)
+                || (self.plan.holds_queues(keyspace) && self.letters.covers_entry(&key, &value));
             // A record may have expired between its write and the moment.
             let renew_from = renew_from.filter(|moment| expires_at_ms > version_ms(*moment));
             let expiry = Expiry::of(expires_at_ms, renew_from);

@@ -201,6 +201,12 @@ impl Plan {
         self.keyspaces.binary_search_by_key(&keyspace, |selected| selected.source.id).ok()
     }
 
+    /// Returns whether the keyspace with this index gets the backup's queues.
+    pub(super) fn holds_queues(&self, index: usize) -> bool {
+        let Selected { source, is_omitted, .. } = &self.keyspaces[index];
+        !is_omitted && is_name_in(QUEUES, source_ring(self.manifest()), &source.name)
+    }
+
     /// Returns the place of a record's keyspace among the selected ones, if the record is selected.
     pub(super) fn index_of_record(&self, keyspace: u32, key: &[u8]) -> Option<usize> {
         let Options { prefix, arcs, .. } = &self.options;

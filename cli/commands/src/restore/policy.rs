@@ -3,7 +3,8 @@
 //! Every restore brings the *safeguards*, or fails:
 //!
 //! - Revoked keys come with a restore into another cluster.
-//! - What was audited is audited in the keyspace that gets the keys.
+//! - What was audited is audited in the keyspace that gets the keys. So is, in a copy, what its
+//!   source audits now.
 //!
 //! `--with-grants` adds the rest:
 //!
@@ -49,11 +50,14 @@ pub(super) async fn safeguard(
     output: &Output,
 ) -> Result<usize, Failure> {
     let backed_up = backed_up(plan, newer).map_err(|error| unreadable(&error))?;
-    if backed_up.revoked.is_empty() && backed_up.audit_rules.is_empty() {
+    let is_copy = plan.options.new_name.is_some();
+    if backed_up.revoked.is_empty() && backed_up.audit_rules.is_empty() && !is_copy {
         return Ok(0);
     }
-    let current = control.policy().await?.unwrap_or_default();
-    let changes = missing_safeguards(plan, &backed_up, &current, here);
+    // A caller who may not read the policy asks for them all. The cluster passes those in force.
+    let current = control.policy().await?;
+    let is_known = current.is_some();
+    let changes = missing_safeguards(plan, &backed_up, &current.unwrap_or_default(), here);
     for change in changes.iter().filter(|_| !plan.options.dry_run) {
         let warnings = control.change_policy(change).await.map_err(|error| {
             let failure = Failure::change(printable(&describe(change)), &error);
@@ -67,7 +71,7 @@ pub(super) async fn safeguard(
         })?;
         warnings.iter().for_each(|warning| warn(output, warning));
     }
-    Ok(changes.len())
+    Ok(if is_known { changes.len() } else { 0 })
 }
 
 /// Adds the rest of the policy if the options ask for it. Returns the number of its entries, besides
@@ -192,12 +196,16 @@ fn missing_safeguards(
     }
     for Selected { source, target, .. } in &plan.keyspaces {
         let Some(&id) = here.ids.get(&target.name) else { continue };
-        if is_foreign && !is_whole(plan, here) {
-            audit(&target.name, id, audited(backed_up, &[0, source.id]));
-        // The very keyspace that was backed up has lost its rule on purpose.
+        let then = if is_foreign && !is_whole(plan, here) {
+            audited(backed_up, &[0, source.id])
         } else if is_foreign || id != source.id || plan.options.with_grants {
-            audit(&target.name, id, audited(backed_up, &[source.id]));
-        }
+            audited(backed_up, &[source.id])
+        } else {
+            // The very keyspace that was backed up has lost its rule on purpose.
+            (false, false)
+        };
+        let now = audited(current, here.ids.get(&source.name).copied().as_slice());
+        audit(&target.name, id, (then.0 || now.0, then.1 || now.1));
     }
     changes
 }

@@ -91,7 +91,10 @@ impl Predecessor {
             marker.put(&*bucket, &series, &keys, crate::world::salt()).await
         };
         fetch(put).await.map_err(|error| unmarked(&error))?;
-        output.note("the bucket has successor.crb, so the old nodes retire if they return");
+        output.note(
+            "the bucket has successor.crb: old nodes that return retire if their backup is still \
+             continuous and they reach it; otherwise keep them off",
+        );
         Ok(())
     }
 }

@@ -18,6 +18,7 @@ use coracle_proto::credentials::Sha256;
 use coracle_proto::feed_keys::{SUBSCRIPTIONS, name_in};
 use tokio::time::Instant;
 
+use crate::access::letters::{self, ErasedLetters};
 use crate::failure::{Exit, Failure};
 use crate::loads::Loader;
 use crate::output::{Output, Progress, bytes};
@@ -391,7 +392,8 @@ impl<'a, C: Control> Run<'a, C> {
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
             let renumbering = renumbering(&plan, here);
-            let pass = Pass { plan, writer: writer.clone(), erased, renumbering, bytes_done };
+            let (writer, letters) = (writer.clone(), self.erased_letters(erasures));
+            let pass = Pass { plan, writer, erased, letters, renumbering, bytes_done };
             match &loading {
                 Some((loader, versions)) => fill(pass, loader, versions, &self.position).await?,
                 None => copy(pass, &self.position).await?,
@@ -402,11 +404,33 @@ impl<'a, C: Control> Run<'a, C> {
                 break;
             }
         }
+        self.erase_letters(writer, erasures).await?;
         match self.plan.options.deletes_new_keys() {
             _ if self.plan.is_loaded => sweep_older(&self.plan, writer, &self.position).await,
             true => sweep(&self.plan, writer, &self.position).await,
             false => Ok(()),
         }
+    }
+
+    fn erased_letters(&self, erasures: &Erasures) -> ErasedLetters {
+        let erased = erasures.by_name(&self.plan.manifest().keyspaces);
+        ErasedLetters { erased, version: self.plan.version() }
+    }
+
+    /// Deletes the erased letters that a load has brought, or a copy before it knew of the erasure.
+    async fn erase_letters(&self, writer: &Writer, erasures: &Erasures) -> Result<(), Failure> {
+        let erased = self.erased_letters(erasures);
+        let queues = (0..writer.targets.len()).find(|it| self.plan.holds_queues(*it));
+        let Some(queues) = queues.filter(|_| self.is_fenced() && !erased.erased.is_empty()) else {
+            return Ok(());
+        };
+        let handle = &writer.targets[queues].handle;
+        let deleted = call(|| letters::erase(handle, |it| erased.covers(it))).await;
+        let deleted = deleted.map_err(|error| Failure::call("delete the dead letters", &error))?;
+        let counts = &mut self.position.borrow_mut().counts;
+        counts.restored = counts.restored.saturating_sub(deleted);
+        counts.erased += deleted;
+        Ok(())
     }
 
     /// Returns the erased prefixes of each keyspace, and a hash of them all.

@@ -2,11 +2,13 @@
 //! failover opens. They are known if the backup goes on beyond damage or a gap.
 
 use coracle_backup::delta::State;
-use coracle_backup::erasures::{Erased, Erasures, version_ms};
+use coracle_backup::erasures::{Erasures, version_ms};
 use coracle_backup::manifest::Manifest;
+use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
 
+use crate::access::letters::ErasedLetters;
 use crate::failure::Failure;
 
 use super::decide::policy_of;
@@ -14,17 +16,23 @@ use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
 impl StandbyFollower<'_> {
-    /// Deletes the keys of the erasures that the `applied` state lacks, and returns those erasures.
+    /// Deletes the keys and dead letters of the erasures that the `applied` state lacks, and returns
+    /// those erasures.
     pub(super) async fn erase_later(
         &self,
         applied: &State,
         newer: &[State],
     ) -> Result<Vec<v1::Erasure>, Stop> {
         let later = later_erasures(applied, newer);
+        let version = self.position.applied;
+        let erased = repeated(&later, version_ms(version)).by_name(&applied.keyspaces);
+        let letters = ErasedLetters { erased, version };
         for keyspace in applied.keyspaces.iter().filter(|it| applied.since(it.id).is_some()) {
-            let erased = erased_in(keyspace, &later, version_ms(self.position.applied));
-            if erased != Erased::default() {
-                self.erase(keyspace.id, &erased).await?;
+            if let Some(erased) = letters.erased.get(&keyspace.name) {
+                self.erase(keyspace.id, erased).await?;
+            }
+            if is_queues(&keyspace.name) && !letters.erased.is_empty() {
+                self.erase_letters(keyspace.id, &letters).await?;
             }
         }
         Ok(later)
@@ -84,20 +92,30 @@ fn later_erasures(applied: &State, newer: &[State]) -> Vec<v1::Erasure> {
     later
 }
 
-fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure], applied_ms: u64) -> Erased {
+/// The backup may be that of any ring.
+fn is_queues(name: &str) -> bool {
+    name.split('-').next() == Some(QUEUES)
+}
+
+fn repeated(later: &[v1::Erasure], applied_ms: u64) -> Erasures {
     // A restore records old erasures anew, and those spare the keys written after them. The
     // controller's clock dates an erasure, and may be behind.
     let mut erasures = Erasures::new("", applied_ms.saturating_sub(CLOCK_BOUND.as_millis() as u64));
     erasures.add_manifest(&Manifest { erasures: later.to_vec(), ..Manifest::default() });
-    erasures.of(keyspace, None)
+    erasures
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_backup::erasures::Erased;
     use coracle_proto::credentials::Sha256;
     use prost::Message;
 
     use super::*;
+
+    fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure], applied_ms: u64) -> Erased {
+        repeated(later, applied_ms).by_name(&[]).remove(&keyspace.name).unwrap_or_default()
+    }
 
     #[test]
     fn a_key_that_was_revoked_beyond_the_damage_stays_revoked() {

@@ -12,6 +12,7 @@ use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
 
+use crate::access::letters::ErasedLetters;
 use crate::failure::{Exit, Failure};
 
 use super::follower::StandbyFollower;
@@ -91,7 +92,7 @@ impl StandbyFollower<'_> {
             };
             // With the epoch, a split fails the scan instead of hiding keys from it.
             let route = (shard.id, shard.epoch);
-            let scan = scan.only_shard(route.0.0, route.1.0);
+            let scan = scan.only_shard(route.0.0, route.1.0).keys_only();
             let keeps = |entry: &KeyValue| {
                 if !is_own(&entry.key) {
                     return true;
@@ -120,26 +121,35 @@ impl StandbyFollower<'_> {
             self.announce_base(id, self.position.applied).await?;
         }
         let deletion = Deletion { id, version: self.position.applied, is_base: true };
-        self.delete_others(deletion, |_| false).await
+        self.delete_others(deletion, Scan::keys_only, |_| false).await
     }
 
     /// Deletes erased keys by a change after the imported ones, so that subscriptions learn of it.
     pub(super) async fn erase(&self, id: u32, erased: &Erased) -> Result<(), Stop> {
         let deletion = Deletion { id, version: self.position.applied + 1, is_base: false };
-        self.delete_others(deletion, |entry| !erased.covers(&entry.key, entry.version.0)).await
+        let keeps = |entry: &KeyValue| !erased.covers(&entry.key, entry.version.0);
+        self.delete_others(deletion, Scan::keys_only, keeps).await
     }
 
-    /// Deletes all keys of a keyspace that `keeps` refuses.
+    /// Likewise deletes the dead letters of erased keys from the keyspace of queues.
+    pub(super) async fn erase_letters(&self, id: u32, erased: &ErasedLetters) -> Result<(), Stop> {
+        let deletion = Deletion { id, version: self.position.applied + 1, is_base: false };
+        self.delete_others(deletion, |scan| scan, |it| !erased.covers_entry(&it.key, &it.value))
+            .await
+    }
+
+    /// Deletes all keys of a keyspace that `keeps` refuses. `narrow` may leave out the values.
     async fn delete_others(
         &self,
         deletion: Deletion,
+        narrow: fn(Scan) -> Scan,
         keeps: impl Fn(&KeyValue) -> bool,
     ) -> Result<(), Stop> {
         let Some(handle) = self.handle(deletion.id) else { return Ok(()) };
         let mut last = None::<Bytes>;
         loop {
             let before = last.clone();
-            let scan = handle.scan(before.clone().unwrap_or_default()..);
+            let scan = narrow(handle.scan(before.clone().unwrap_or_default()..));
             let Some(error) = self.delete_scanned(deletion, scan, &mut last, &keeps).await? else {
                 return Ok(());
             };
@@ -158,7 +168,7 @@ impl StandbyFollower<'_> {
         last: &mut Option<Bytes>,
         mut keeps: impl FnMut(&KeyValue) -> bool,
     ) -> Result<Option<Error>, Stop> {
-        let mut pages = scan.keys_only().pages();
+        let mut pages = scan.pages();
         loop {
             let mut entries = match pages.try_next().await {
                 Ok(Some(page)) => page.entries,

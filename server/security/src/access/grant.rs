@@ -166,6 +166,11 @@ impl Grants {
         self.everywhere.len() + self.by_keyspace.values().map(Vec::len).sum::<usize>()
     }
 
+    pub(super) fn has_admin(&self) -> bool {
+        let mut all = self.everywhere.iter().chain(self.by_keyspace.values().flatten());
+        all.any(|scope| scope.role == Role::Admin && scope.prefix.is_empty())
+    }
+
     pub(super) fn cover(&self, need: &Need<'_>) -> bool {
         let within = self.by_keyspace.get(&need.keyspace).into_iter().flatten();
         self.everywhere.iter().chain(within).any(|scope| scope.covers(need))

@@ -72,6 +72,11 @@ impl Rights {
         self.credential.is_node || self.grants.cover(need)
     }
 
+    /// Returns whether the caller has a grant to administer some whole keyspace.
+    pub fn administers_a_keyspace(&self) -> bool {
+        self.grants.has_admin()
+    }
+
     /// Returns whether [`Rights::authorize`] would pass without an audit event.
     pub fn passes(&self, need: &Need<'_>) -> bool {
         self.mode == AccessMode::Open || self.has(need)

@@ -7,10 +7,11 @@ use coracle_client::admin::RestoreStep;
 use coracle_client::admin::access::{Grant, Role};
 use coracle_client::testing::{Act, FakeCluster, Refusal};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::v1;
+use coracle_proto::{queue, v1};
 use futures_util::TryStreamExt;
+use prost::Message;
 
-use super::fixture::{Fixture, ORDERS, USERS, erasure, record, scope, users};
+use super::fixture::{Fixture, ORDERS, USERS, erasure, keyspace, record, scope, users};
 use crate::failure::Exit;
 use crate::restore::files::downloads;
 use crate::restore::position::Cursor;
@@ -260,6 +261,28 @@ async fn erasures_come_from_the_newest_readable_manifest_and_are_handed_over() {
     let updates = fixture.updates.take().into_iter();
     let handed: Vec<String> = updates.flat_map(|it| it.erasures).map(|it| it.keyspace).collect();
     assert_eq!(handed, ["then"]);
+}
+
+#[tokio::test]
+async fn the_dead_letters_of_erased_keys_do_not_return() {
+    for fixture in [Fixture::new().await, Fixture::with_loads().await] {
+        let letter = |task: &str, key: &'static str| {
+            let (keyspace, key) = ("users".to_owned(), key.into());
+            let letter = v1::FailedChange { keyspace, key, ..Default::default() }.encode_to_vec();
+            Record { value: queue::new_record(letter.into(), 1), ..record(9, task, "") }
+        };
+        let tasks =
+            vec![letter("a-failed/1", "15"), letter("a-failed/2", "25"), letter("b/1", "15")];
+        let keyspaces = vec![keyspace(9, "queues")];
+        fixture.has_real_arcs.set(true);
+        fixture.add_base_with(1, tasks, Manifest { keyspaces, ..Manifest::default() });
+        let erasures = vec![erasure("1", fixture.hour(2))];
+        fixture.add_base_with(3, Vec::new(), Manifest { erasures, ..Manifest::default() });
+        let flags = format!("-k queues --as then --base {}", fixture.hour(1) << 16);
+        let counts = fixture.restore(&flags).await.unwrap().counts;
+        assert_eq!((counts.restored, counts.erased), (2, 1));
+        assert!(fixture.contents("then").await.keys().eq(["a-failed/2", "b/1"]));
+    }
 }
 
 #[tokio::test]

@@ -108,6 +108,10 @@ async fn what_was_audited_stays_so_unless_its_own_keyspace_has_dropped_the_rule(
     fixture.restore("-k then --in-place").await.unwrap();
     fixture.restore("-k then --as orders").await.unwrap();
     assert_eq!(fixture.changes.take(), [Change::SetAudit(rule(0, "orders", true, false))]);
+
+    fixture.policy.replace(rules(vec![rule(id, "then", false, true)]));
+    fixture.restore("-k then --as orders --in-place").await.unwrap();
+    assert_eq!(fixture.changes.take(), [Change::SetAudit(rule(0, "orders", true, true))]);
 }
 
 #[tokio::test]

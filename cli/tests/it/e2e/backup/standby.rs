@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use coracle_cli_commands::demo::cluster::LocalCluster;
 use coracle_client::{Client, Entry, Event};
-use coracle_proto::v1::RetireStep;
 use coracle_proto::v1::change_standby_request::Step;
+use coracle_proto::v1::{FailedChange, RetireStep};
 use futures_util::StreamExt;
+use prost::Message;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
@@ -144,6 +145,41 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     second.stop().await;
     reopen_the_old_primary(&site).await;
     site.live("users").await.assert_equals(&users);
+    site.bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_repeats_an_erasure_beyond_a_missing_delta_for_keys_and_dead_letters() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    let standby = empty_node(&site, &[]);
+    let west = standby.nodes()[0].address();
+    site.expect("queue create mail-failed", 0).await;
+    let client = Client::builder().seeds([site.bench.endpoints()]).connect().await.unwrap();
+    for key in ["7/name", "8/name"] {
+        let letter =
+            FailedChange { keyspace: "users".into(), key: key.into(), ..Default::default() };
+        client.queue("mail-failed").push(letter.encode_to_vec()).await.unwrap();
+    }
+    site.back_up(" --continuous").await;
+    let id = make_standby(&site, &west).await;
+    let next_delta = async || {
+        let version = client.put("a", "1").await.unwrap().version.0;
+        delta_reaching(&site, version).await.1
+    };
+    fs::remove_file(next_delta().await).unwrap();
+    site.expect("erase users --prefix 7/ --yes", 0).await;
+    next_delta().await;
+    client.close().await;
+
+    let promote = format!("standby promote {} --lost --no-backup --accept-alive", site.url);
+    let promote = format!("{promote} --yes-i-mean {id}");
+    succeeded("promote", run_on(&site, &west, &promote).await);
+    assert_eq!(run_on(&site, &west, "get 7/name -k users").await.status.code(), Some(3));
+    let client = Client::builder().seeds([west]).connect().await.unwrap();
+    let tasks = client.keyspace("queues").scan(..).prefix("mail-failed/due/").stream();
+    let tasks: Vec<_> = tasks.map(|task| task.unwrap().value).collect().await;
+    assert!(tasks.len() == 1 && tasks[0].windows(6).any(|it| it == b"8/name"), "{tasks:?}");
+    standby.stop().await;
     site.bench.stop().await;
 }
 

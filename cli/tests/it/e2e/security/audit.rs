@@ -2,6 +2,9 @@
 
 use coracle_proto::credentials::Sha256;
 use coracle_proto::reason::Reason;
+use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::{queue, v1};
+use prost::Message;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, DENIED, Login, NODE};
@@ -27,6 +30,7 @@ async fn acts_and_refusals_are_audited_without_secrets() {
     erase(&cluster).await;
     data_access(&cluster, &token).await;
     omitted_settings(&cluster).await;
+    safeguards_in_force(&cluster).await;
     acts(&cluster).await;
     successor(&cluster).await;
 
@@ -130,7 +134,19 @@ async fn erase(cluster: &Cluster) {
     assert_eq!(users().await.len(), 3);
 
     cluster.admin("access grant admin shop --prefix user/ --to cert:checkout").await;
+    // This caller has no grant on the queues.
+    cluster.admin("queue create mail-failed").await;
+    for key in ["user/ann/mail", "user/anna/name"] {
+        let (keyspace, key) = ("shop".to_owned(), bytes(key));
+        let letter = v1::FailedChange { keyspace, key, ..Default::default() }.encode_to_vec();
+        let push = wire::push("mail-failed", letter);
+        node.call::<v1::PushResponse>("QueueService/Push", &push).await.unwrap();
+    }
     cluster.expect(CHECKOUT, &line, 0, &["the values leave the disks by 2"]).await;
+    let tasks = v1::ScanRequest { keyspace: "queues".into(), ..wire::scan("mail-failed/due/") };
+    let [task] = node.scan(&tasks).await.unwrap().try_into().unwrap();
+    let body = queue::decode(task.entry.unwrap().value).unwrap().body;
+    assert_eq!(v1::FailedChange::decode(body).unwrap().key, "user/anna/name");
     let left: Vec<_> = users().await.into_iter().map(|entry| entry.key).collect();
     assert_eq!(left, ["user/anna/name"]);
     let (list, hash) = (cluster.json("erase --list").await, Sha256::of(ERASED.as_bytes()));
@@ -174,6 +190,28 @@ async fn omitted_settings(cluster: &Cluster) {
     assert!(cluster.json("access token new job --no-end").await["expiresAtMs"].is_null());
 }
 
+/// A restore by a keyspace's administrator asks for safeguards, which pass only if they are in force.
+async fn safeguards_in_force(cluster: &Cluster) {
+    let passes = async |login, change| {
+        let (wire, request) =
+            (cluster.wire(0, login), v1::ChangePolicyRequest { change: Some(change) });
+        wire.call::<v1::ChangePolicyResponse>("AccessService/ChangePolicy", &request).await.is_ok()
+    };
+    let audit = |name: &str, reads, writes| {
+        let keyspace = Some(v1::KeyspaceRef { name: name.to_owned(), id: 0 });
+        Change::SetAudit(v1::AuditRule { keyspace, reads, writes })
+    };
+    let revoke =
+        || Change::RevokeKey(v1::RevokedKey { key_hash: vec![7; 32].into(), ..Default::default() });
+    assert!(!passes(CHECKOUT, revoke()).await);
+    assert!(passes(NODE, revoke()).await && passes(CHECKOUT, revoke()).await);
+    assert!(!passes(Login::Certificate("stolen"), revoke()).await);
+    assert!(passes(CHECKOUT, audit("shop", true, false)).await);
+    assert!(!passes(CHECKOUT, audit("shop", false, false)).await);
+    assert!(!passes(CHECKOUT, audit("*", true, false)).await);
+    assert_eq!(cluster.json("access audit shop --reads").await["after"], "reads and writes");
+}
+
 /// A new keyspace under the name of a deleted one is not shown with that one's settings.
 async fn successor(cluster: &Cluster) {
     cluster.admin("keyspace create shop").await;
@@ -183,7 +221,7 @@ async fn successor(cluster: &Cluster) {
 }
 
 async fn acts(cluster: &Cluster) {
-    let left = ["admin shop --prefix user/ --to cert:checkout", "the change was applied"];
+    let left = ["admin shop --prefix user/ --to cert:checkout", "or pass --exact"];
     cluster.expect(NODE, "access revoke write shop --from cert:checkout", 8, &left).await;
     cluster.admin("access revoke read shop --from cert:checkout --exact").await;
     let removed = ["was: admin shop --prefix user/ --to cert:checkout; admin shop --to"];

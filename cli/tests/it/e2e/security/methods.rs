@@ -388,8 +388,9 @@ fn access_cases() -> Vec<Case> {
         hash: vec![1; 32].into(),
         ..Default::default()
     };
-    let key = v1::RevokedKey { key_hash: vec![1; 32].into(), names: "other".into() };
-    let audit = v1::AuditRule { keyspace: keyspace("shop"), reads: true, writes: true };
+    // A keyspace's administrator may repeat a safeguard that is in force, which these never are.
+    let key = v1::RevokedKey { key_hash: vec![1; 31].into(), names: "other".into() };
+    let audit = v1::AuditRule { keyspace: keyspace("shop"), reads: false, writes: false };
     let changes = [
         (Change::Grant(grants("shop")), OWN),
         (Change::Revoke(grants("shop")), OWN),
