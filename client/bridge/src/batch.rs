@@ -14,9 +14,9 @@ pub(crate) fn batch_operation(
         }
         Action::Touch(ttl) => Operation::touch(key, ttl),
         Action::Delete => Operation::delete(key),
-        Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by),
+        Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by).clear_ttl(),
         Action::Increment { by, ttl, keep_ttl: true, bounds: [None, None] } => {
-            set(Operation::increment(key, by).keep_ttl(), ttl, Operation::ttl)
+            set(Operation::increment(key, by), ttl, Operation::ttl)
         }
         Action::Increment { by, ttl, keep_ttl: true, bounds: [min, max] } => {
             let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);

@@ -362,7 +362,8 @@ async fn awaiting_older_requests_waits_for_writes_but_not_for_streams() {
     {
         let (router, ctx) = (&nodes.one.router, RequestContext::client(None));
         let _scan = Scan::begin(router.clone(), scan(), ctx).await.unwrap();
-        let _delete = DeleteRange::begin(router.clone(), Default::default(), ctx).await.unwrap();
+        let all = v1::DeleteRangeRequest { all: true, ..Default::default() };
+        let _delete = DeleteRange::begin(router.clone(), all, ctx).await.unwrap();
         nodes.net.ignore.store(1, Ordering::SeqCst);
         let mut write = Box::pin(nodes.one.put(put(&key_on(3), "v")));
         assert!(write.as_mut().now_or_never().is_none());

@@ -37,7 +37,8 @@ async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     let begin = |request| {
         DeleteRange::begin(nodes.one.router.clone(), request, RequestContext::client(None))
     };
-    let mut first = begin(v1::DeleteRangeRequest::default()).await.unwrap();
+    let mut first =
+        begin(v1::DeleteRangeRequest { all: true, ..Default::default() }).await.unwrap();
     let resume_token = first.next_round().await.unwrap().unwrap().resume_token;
 
     *nodes.net.reject_next.lock() = Some(Reason::UnknownKeyspace);

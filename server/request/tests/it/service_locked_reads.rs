@@ -131,7 +131,7 @@ async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
     let pending = Pending::prepare(&nodes).await;
     {
         let mut deleting = pin!(async {
-            let mut request = v1::DeleteRangeRequest::default();
+            let mut request = v1::DeleteRangeRequest { all: true, ..Default::default() };
             // The first call only returns a token, and the second deletes.
             for _ in 0..2 {
                 let (router, ctx) = (nodes.one.router.clone(), RequestContext::client(None));
