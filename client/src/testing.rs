@@ -215,6 +215,7 @@ impl FakeCluster {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             entity_rule: Some(entity_rule.into()),
+            ring: coracle_proto::layout::DEFAULT_RING.to_owned(),
             ..Default::default()
         };
         let created = self.change(|model| model.create_keyspace(&request));

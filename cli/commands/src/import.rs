@@ -41,7 +41,7 @@ use tokio::sync::oneshot;
 use crate::args::{Global, Import};
 use crate::context::{EnvVars, resolve};
 use crate::data::keyspace_name;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, count_of};
 use crate::state;
 
@@ -170,7 +170,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         seconds,
     };
     output.item("Import", &view, || describe(&state, keyspace.name()))?;
-    verdict(&state)
+    verdict(&state, import.skip_bad)
 }
 
 /// Formats the result of an import.
@@ -188,7 +188,7 @@ fn describe(state: &ImportState, keyspace: &str) -> String {
         (repeats.records, repeated),
         (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
         (expired, format!("{} skipped", count_of(expired, "expired record"))),
-        (erased, format!("{} skipped (see --accept-erased)", count_of(erased, "erased record"))),
+        (erased, format!("{} skipped", count_of(erased, "erased record"))),
     ] {
         if number > 0 {
             text.push_str(&format!(", {what}"));
@@ -203,8 +203,16 @@ fn describe(state: &ImportState, keyspace: &str) -> String {
     text
 }
 
-/// Fails an import that found only bad records, which means that it misread the file.
-fn verdict(state: &ImportState) -> Result<(), Failure> {
+/// Fails an import that has left out erased keys unasked, or that found only bad records, which means
+/// that it misread the file.
+fn verdict(state: &ImportState, skips_bad: bool) -> Result<(), Failure> {
+    if state.erased > 0 && !skips_bad {
+        let what = format!("left out {} with an erased prefix", count_of(state.erased, "record"));
+        return Err(Failure::new(Exit::Precondition, what).next(
+            "if they were written after the erasure, import again with --accept-erased; otherwise \
+             the import is complete, and --skip-bad makes it succeed",
+        ));
+    }
     if state.skipped == 0 || state.records + state.expired + state.erased > 0 {
         return Ok(());
     }
@@ -357,7 +365,6 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::failure::Exit;
 
     fn options(file: &str, resume: &Path) -> ImportOptions {
         ImportOptions { resume: Some(resume.to_owned()), ..ImportOptions::of(file) }

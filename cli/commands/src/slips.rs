@@ -1,6 +1,5 @@
 //! Finds slips in command lines that parse: an empty argument or variable, as an unset shell
-//! variable leaves it, and a misspelt flag in the place of a missing value. Scripts may mean them,
-//! so only those that can destroy data are refused.
+//! variable leaves it, and a misspelt flag in the place of a missing value.
 
 use std::ffi::{OsStr, OsString};
 
@@ -33,34 +32,6 @@ const TAKE_SETTINGS: &[&str] = &["server", "config", "doctor"];
 /// Commands for which no variable selects a cluster.
 const OFFLINE: &[&str] = &["server", "config", "demo", "version", "completion", "man"];
 
-/// Commands that destroy data in bulk, or end its protection, in whichever cluster they reach.
-const DESTROY: &[&str] = &[
-    "delete-range",
-    "erase",
-    "keyspace delete",
-    "subscription rm",
-    "subscription seek",
-    "queue purge",
-    "queue rm",
-    "queue discard",
-    "recover",
-    "standby promote",
-    "backup end",
-];
-
-/// Further commands that change data. They refuse an empty name.
-const CHANGE: &[&str] = &[
-    "put",
-    "increment",
-    "touch",
-    "delete",
-    "batch",
-    "import",
-    "restore",
-    "keyspace set",
-    "keyspace close",
-];
-
 /// Checks a parsed command line, whose arguments are `words`. Returns warnings about what is
 /// doubtful.
 pub fn check(
@@ -71,21 +42,15 @@ pub fn check(
     env: &EnvVars,
 ) -> Result<Vec<String>, Failure> {
     let Some((name, inner)) = matches.subcommand() else { return Ok(Vec::new()) };
-    let path = inner.subcommand_name().map_or(name.to_owned(), |sub| format!("{name} {sub}"));
-    let overwrites = name == "restore" && (inner.get_flag("in_place") || inner.get_flag("replace"));
-    let destroys = DESTROY.contains(&&*path) || overwrites;
-    let mut warnings = Vec::new();
     if !TAKE_SETTINGS.contains(&name)
         && let Some(arg) = find_empty(parser, matches)
     {
-        if destroys || CHANGE.contains(&path.as_str()) {
-            return Err(empty(&arg));
-        }
-        warnings.push(format!("{arg} is empty; in a script, look for a variable that is not set"));
+        return Err(empty(&arg));
     }
     if !OFFLINE.contains(&name) {
-        warnings.extend(check_variables(global, env, destroys)?);
+        check_variables(global, env)?;
     }
+    let mut warnings = Vec::new();
     if name == "put"
         && let Some(value) = inner.get_one::<String>("value")
     {
@@ -97,25 +62,13 @@ pub fn check(
     Ok(warnings)
 }
 
-/// Warns of an empty variable that gives way to a context. A script that lost its value acts on its
-/// user's cluster, or with its user's rights.
-fn check_variables(
-    global: &Global,
-    env: &EnvVars,
-    destroys: bool,
-) -> Result<Option<String>, Failure> {
-    match replaced_cluster(global, env) {
-        Some((variable, context)) if destroys => {
-            Err(Failure::usage(format!("{variable} is set but empty, so nothing was done"))
-                .next(format!("give it a value, or pass --context {context}")))
-        }
-        Some((variable, context)) => {
-            Ok(Some(format!("{variable} is empty, so the context {context} is used")))
-        }
-        None => Ok(replaced_auth(global, env).map(|(variable, context)| {
-            format!("{variable} is empty, so the credentials of context {context} are used")
-        })),
-    }
+/// Refuses an empty variable that gives way to a context. A script that lost its value would act on
+/// its user's cluster, or with its user's rights.
+fn check_variables(global: &Global, env: &EnvVars) -> Result<(), Failure> {
+    let replaced = replaced_cluster(global, env).or_else(|| replaced_auth(global, env));
+    let Some((variable, context)) = replaced else { return Ok(()) };
+    Err(Failure::usage(format!("{variable} is set but empty, so nothing was done"))
+        .next(format!("give it a value, or unset it to use the context {context}")))
 }
 
 /// Returns the name of the first argument that is empty without a meaning.
@@ -194,14 +147,13 @@ mod tests {
     #[test]
     fn the_listed_commands_exist() {
         let parser = command();
-        for path in [TAKE_SETTINGS, OFFLINE, DESTROY, CHANGE].concat() {
-            let found = path.split(' ').try_fold(&parser, |at, name| at.find_subcommand(name));
-            assert!(found.is_some(), "{path}");
+        for path in [TAKE_SETTINGS, OFFLINE].concat() {
+            assert!(parser.find_subcommand(path).is_some(), "{path}");
         }
     }
 
     #[test]
-    fn an_empty_argument_changes_no_data() {
+    fn an_empty_argument_is_refused() {
         for (line, name) in [
             ("delete-range -k '' --yes", "--keyspace"),
             ("put a b --keyspace=", "--keyspace"),
@@ -209,11 +161,6 @@ mod tests {
             ("queue purge a -k '' --yes", "--keyspace"),
             ("keyspace rm '' --yes", "NAME"),
             ("restore b -k a --as ''", "--as"),
-        ] {
-            let what = check_line(line).expect_err(line).what;
-            assert!(what.starts_with(&format!("{name} is empty")), "{line}: {what}");
-        }
-        for (line, name) in [
             ("export -k ''", "--keyspace"),
             ("context add a n1:7400 -k ''", "--keyspace"),
             ("limit set a -k '' --ops 1", "--keyspace"),
@@ -222,13 +169,13 @@ mod tests {
             ("init --closed --continues ''", "--continues"),
             ("get a --node-name ''", "--node-name"),
         ] {
-            let warnings = check_line(line).expect(line);
-            assert!(warnings[0].starts_with(&format!("{name} is empty")), "{line}: {warnings:?}");
+            let what = check_line(line).expect_err(line).what;
+            assert!(what.starts_with(&format!("{name} is empty")), "{line}: {what}");
         }
     }
 
     #[test]
-    fn an_empty_variable_gives_way_to_a_context_unless_data_is_destroyed() {
+    fn an_empty_variable_does_not_give_way_to_a_context() {
         let dir = tempfile::tempdir().unwrap();
         let home = EnvVars { home: Some(dir.path().as_os_str().to_owned()), ..EnvVars::default() };
         let no_cluster = EnvVars { empty_cluster: Some("CORACLE_ENDPOINTS"), ..home.clone() };
@@ -241,18 +188,7 @@ mod tests {
         contexts.set_current("prod");
         contexts.save(&home.path().unwrap()).unwrap();
         for (env, line) in [(&no_cluster, "put a 1"), (&no_token, "delete-range --yes")] {
-            assert!(check_in(env, line).unwrap()[0].contains("context prod"), "{line}");
-        }
-        for line in [
-            "delete-range --yes",
-            "keyspace rm a --yes",
-            "restore b -k a --in-place",
-            "subscription seek a --now",
-            "queue purge a --yes",
-            "queue rm a --yes",
-            "queue discard a --all --yes",
-        ] {
-            assert!(check_in(&no_cluster, line).expect_err(line).what.contains("set but empty"));
+            assert!(check_in(env, line).expect_err(line).what.contains("set but empty"));
         }
         let named = EnvVars { context: Some("prod".to_owned()), ..no_cluster };
         assert_eq!(check_in(&named, "delete-range --yes"), Ok(Vec::new()));

@@ -121,6 +121,9 @@ pub struct Accept {
     /// Import etcd's keys that have a lease; they never expire
     #[arg(long = "accept-leases")]
     pub leases: bool,
+    /// Import a dump of etcd whose first keys all have empty values
+    #[arg(long = "accept-no-values")]
+    pub no_values: bool,
     /// Import Consul's keys that have flags, such as locks, without their flags and sessions
     #[arg(long = "accept-flags")]
     pub flags: bool,

@@ -109,6 +109,15 @@ async fn dumps_of_etcd_and_consul_are_read_as_they_are() {
 }
 
 #[tokio::test]
+async fn a_dump_of_etcd_without_values_is_imported_only_on_request() {
+    let mut bench = Testbed::new().await;
+    let text = r#"{"header":{"revision":9},"kvs":[{"key":"YS8x","version":1}],"count":1}"#;
+    assert!(bench.import(text).await.unwrap_err().what.contains("--accept-no-values"));
+    bench.options.accept.no_values = true;
+    assert_eq!(bench.import(text).await.unwrap().records, 1);
+}
+
+#[tokio::test]
 async fn a_value_is_replaced_only_on_request() {
     let mut bench = Testbed::new().await;
     (bench.options.resume, bench.options.limit) = (Some(bench.dir.path().join("state")), Some(1));

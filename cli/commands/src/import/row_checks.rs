@@ -22,13 +22,21 @@ pub(super) enum Subject {
     Total,
 }
 
-/// Refuses a table for what its first bytes show.
+/// Refuses a file for what its first bytes show.
 pub(super) fn check_head(layout: &Layout, head: &[u8]) -> Result<(), String> {
     let is_undecided = layout.format == RecordFormat::Csv && layout.escapes.is_none();
     if is_undecided && is_from_redis(head) && (head.contains(&b'\\') || has(head, b"ERROR,\"")) {
         return Err(
             "it looks like a dump of redis-cli: pass --format redis and no columns. If it \
             is a table, pass --escapes on or off"
+                .to_owned(),
+        );
+    }
+    let lacks_values = has(head, b"\"key\"") && !has(head, b"\"value\"");
+    if layout.format == RecordFormat::Etcd && lacks_values && !layout.accept.no_values {
+        return Err(
+            "its first keys have no values, as after --keys-only: dump without that flag, \
+            or if the values are empty, pass --accept-no-values"
                 .to_owned(),
         );
     }

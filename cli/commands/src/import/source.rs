@@ -109,7 +109,8 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
         _ => Selection::None,
     };
     let has_no_header = layout.format == RecordFormat::Tsv && !layout.explicit_columns;
-    let warning = has_no_header.then(|| table::title_warning(&head)).flatten();
+    let warning =
+        if has_no_header { table::check_first_line(&head).map_err(refused)? } else { None };
     let reader = Box::new(io::Cursor::new(head).chain(reader));
     Ok(Source { reader, layout, selection, warning, spool })
 }

@@ -301,21 +301,27 @@ fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, St
     }
 }
 
-/// Returns a warning if the first TSV line, which is imported as a record, looks like a header or
-/// title.
-pub fn title_warning(head: &[u8]) -> Option<String> {
+/// Checks the first line of a TSV file that is read without a header. Refuses one that names the
+/// columns, and returns a warning if it looks like a title, as a key with an empty value does too.
+pub fn check_first_line(head: &[u8]) -> Result<Option<String>, String> {
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
     let rows = rows(text, Quoting::None, b'\t');
-    let ((line, first), rest) = rows.split_first()?;
+    let Some(((line, first), rest)) = rows.split_first() else { return Ok(None) };
     let is = |at: usize, name: &str| {
         first.get(at).is_some_and(|field| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
     };
+    if is(0, "key") && is(1, "value") && !rest.is_empty() {
+        return Err(format!(
+            "line {line} looks like a header: pass --skip-header, or if it is a record, \
+             --key-column 1 --value-column 2"
+        ));
+    }
     let has_value = |row: &[Vec<u8>]| row.get(1).is_some_and(|value| !value.is_empty());
     let is_title =
         !has_value(first) && rest.len() > 1 && rest.iter().all(|(_, row)| has_value(row));
     let name = escape(&first[0]);
     let text = format!("line {line}, {name:?}, is read as a record; --skip-header skips it");
-    (is_title || (is(0, "key") && is(1, "value"))).then_some(text)
+    Ok(is_title.then_some(text))
 }
 
 /// One of the first rows: its last line number and its fields.

@@ -266,7 +266,8 @@ async fn an_import_brings_erased_keys_back_only_on_request() {
     }
     bench.expect(&["export", &file], 0).await;
     bench.expect(&["erase", "default", "--prefix", "42/", "--yes"], 0).await;
-    let summary = json(&bench.expect(&["import", &file, "--replace", "-o", "json"], 0).await.0);
+    assert!(bench.expect(&["import", &file], 8).await.1.contains("--accept-erased"));
+    let summary = json(&bench.expect(&["import", &file, "--skip-bad", "-o", "json"], 0).await.0);
     assert_eq!((&summary["records"], &summary["erased"]), (&1.into(), &1.into()));
     bench.expect(&["get", "42/name"], 3).await;
     bench.expect(&["import", &file, "--accept-erased"], 0).await;

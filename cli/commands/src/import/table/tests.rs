@@ -257,15 +257,12 @@ fn spaces_are_removed_only_on_request_and_each_warning_comes_once() {
 }
 
 #[test]
-fn tsv_title_causes_a_warning() {
-    for text in ["Key\tValue\na\t1\n", "Report\t\n\t\na\t1\nb\t2\n"] {
-        assert!(
-            title_warning(text.as_bytes()).unwrap_or_default().contains("--skip-header"),
-            "{text}"
-        );
-    }
-    for text in ["", "a\t1\nb\t2\n", "a\t\nb\t\nc\t1\n"] {
-        assert_eq!(title_warning(text.as_bytes()), None);
+fn a_tsv_header_is_refused_and_a_title_causes_a_warning() {
+    assert!(check_first_line(b"Key\tValue\na\t1\n").unwrap_err().contains("--skip-header"));
+    let warning = check_first_line(b"Report\t\n\t\na\t1\nb\t2\n").unwrap();
+    assert!(warning.unwrap().contains("--skip-header"));
+    for text in ["", "key\tvalue\n", "a\t1\nb\t2\n", "a\t\nb\t\nc\t1\n"] {
+        assert_eq!(check_first_line(text.as_bytes()), Ok(None));
     }
 }
 

@@ -136,7 +136,7 @@ async fn http_port(cluster: &Cluster) {
     let result = cluster.wire(0, Login::Token(&token)).get("order/1").await;
     refused(result, Reason::NotAllowed, "token:grafana may not");
     let monitor = cluster.new_token("prometheus").await;
-    cluster.admin("access grant monitor --to token:prometheus").await;
+    cluster.admin("access grant monitor * --to token:prometheus").await;
     let scrape = async |login, token: &str| {
         let mut socket = cluster.dialer(cluster.ports[0].http, login).connect().await.unwrap();
         let request = format!("GET /metrics HTTP/1.0\r\nauthorization: Bearer {token}\r\n\r\n");

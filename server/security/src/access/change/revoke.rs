@@ -30,8 +30,8 @@ pub fn check_revoked(policy: &v1::Policy, revoked: &v1::Grants) -> Result<(), Fa
     };
     let Some(remaining) = listed(policy.grants.iter().filter(applies)) else { return Ok(()) };
     let message = format!(
-        "other grants still give this access: {remaining}. Revoke those too, or pass --exact \
-         (revoke_exactly in the API) to leave them"
+        "the named grants are gone, but others still give this access: {remaining}. Revoke those \
+         too, or pass --exact (revoke_exactly in the API) to leave them"
     );
     Err(Fault::new(Reason::Conflict, message).with_outcome(Outcome::Applied))
 }
