@@ -109,7 +109,7 @@ test("hostile keys and values stay text", async () => {
   await put(MARKUP, "</pre><script>alert(2)</script>");
   await put("a\\xe2\\x80\\xaeb\\x0a", '{"id":9007199254740993,"f":1.10,"s":"a,{b"}');
   await put("c\\xff", "\\x00\\xfe");
-  await put("large", "@large");
+  await put("large", "--value-file=large");
   const { page, faults } = await open(browser, link);
   /** @param {string} name @param {RegExp} pattern */
   const value = async (name, pattern) => {
