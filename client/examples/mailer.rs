@@ -37,8 +37,8 @@ pub(crate) async fn serve(
     while let Some(message) = member.try_next().await? {
         let delivery = match message {
             Message::Change(delivery) => delivery,
-            // No member ran for longer than the subscription keeps changes. Another poll would
-            // acknowledge the gap, although some orders lack their mails.
+            // No member ran for longer than the subscription keeps changes. Some orders lack their
+            // mails, so the gap is not acknowledged.
             Message::Gap { partition, after, oldest } => {
                 return Err(format!(
                     "partition {partition} lost the changes {after} to {oldest}: send the missing \

@@ -222,11 +222,14 @@ func testSubscription(t *testing.T, kv *coracle.Client, node *coracletest.Node) 
 	options := coracle.SubscriptionOptions{Prefix: "order/", WithSnapshot: true}
 	equal(t, must(kv.CreateSubscription(ctx, "mailer", options)), true)
 	equal(t, must(kv.CreateSubscription(ctx, "mailer", options)), false)
-	for _, other := range []coracle.SubscriptionOptions{{}, {Prefix: "order/", WithBefore: true}} {
+	for _, other := range []coracle.SubscriptionOptions{
+		{}, {Prefix: "order/", WithBefore: true}, {Prefix: "order/", Keep: 48 * time.Hour},
+	} {
 		fails(t, errorOf(kv.CreateSubscription(ctx, "mailer", other)), coracle.Conflict)
 	}
 	listed := node.Run("subscription", "ls", "-o", "json")
 	equal(t, strings.Contains(strings.ReplaceAll(listed, " ", ""), `"attempts":null`), true)
+	equal(t, strings.Contains(strings.ReplaceAll(listed, " ", ""), `"ackTimeoutMs":null`), true)
 	equal(t, strings.Contains(listed, "mailer") && strings.Contains(listed, "order/"), true)
 	must(kv.CreateSubscription(ctx, "limited", coracle.SubscriptionOptions{Retries: coracle.Retries{Attempts: 10}}))
 	listed = node.Run("subscription", "ls", "-o", "json")

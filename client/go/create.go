@@ -23,6 +23,8 @@ const (
 	// Nodes hold history for at most this many subscriptions, each with this many partitions.
 	subscriptionsMax, partitions = 256, 64
 	day                          = 24 * time.Hour
+	// The stored timeout that means none unless it is marked as chosen.
+	ackTimeoutUnasked = 30 * time.Second
 )
 
 // KeyspaceOptions has the settings of a new keyspace. By default each key is an entity of its own.
@@ -121,20 +123,21 @@ type SubscriptionOptions struct {
 	WithSnapshot bool          // First deliver the keys that exist at the start.
 	WithBefore   bool          // Also deliver the entry that each change replaced.
 	Keep         time.Duration // For unacknowledged changes. Default one day, at most seven.
-	AckTimeout   time.Duration // Default 30 s, at most a day.
+	AckTimeout   time.Duration // At most a day. By default a delivery lasts while it is held.
 	Retries      Retries       // Set Attempts to get dead letters.
 }
 
 // CreateSubscription creates a consumer group for the changes of this keyspace. It returns false,
 // and changes nothing, if one of this name exists. It fails with [Conflict] if that one has another
-// keyspace, Prefix or WithBefore. Its members run in Rust, Python or Node.js.
+// keyspace, Prefix or WithBefore, or a shorter Keep or AckTimeout than the options name. Its members
+// run in Rust, Python or Node.js.
 func (c *Client) CreateSubscription(ctx context.Context, name string, options SubscriptionOptions) (bool, error) {
 	record, err := c.subscriptionRecord(ctx, options)
 	if err := cmp.Or(checkName("subscription", name, 57), err); err != nil {
 		return false, err
 	}
 	if refused := c.checkRingIsNamed("subscription", name); refused != nil {
-		if exists, err := c.Keyspace(subscriptionsKeyspace).hasSubscription(ctx, name, record); exists || err != nil {
+		if exists, err := c.Keyspace(subscriptionsKeyspace).hasSubscription(ctx, name, record, options); exists || err != nil {
 			return false, err
 		}
 		return false, refused
@@ -145,7 +148,7 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 	} else if _, err := c.ensureStore(ctx, queuesKeyspace); err != nil {
 		return false, err
 	}
-	if exists, err := store.hasSubscription(ctx, name, record); exists || err != nil {
+	if exists, err := store.hasSubscription(ctx, name, record, options); exists || err != nil {
 		return false, err
 	}
 	count := 0
@@ -176,15 +179,17 @@ func (c *Client) CreateSubscription(ctx context.Context, name string, options Su
 		ops = append(ops, Put(fmt.Sprintf("%s/partitions/%02d", name, i), encode(partition)))
 	}
 	if _, err = store.Batch(ctx, ops...); errors.Is(err, ConditionFailed) {
-		_, err = store.hasSubscription(ctx, name, record)
+		_, err = store.hasSubscription(ctx, name, record, options)
 		return false, err
 	}
 	return err == nil, err
 }
 
 // hasSubscription reports whether this keyspace of subscriptions has one of this name, and fails if
-// that one delivers something else than the record.
-func (c *Client) hasSubscription(ctx context.Context, name string, record *v1.SubscriptionRecord) (bool, error) {
+// that one delivers something else than the record, or allows less time than the options name.
+func (c *Client) hasSubscription(
+	ctx context.Context, name string, record *v1.SubscriptionRecord, options SubscriptionOptions,
+) (bool, error) {
 	entry, err := c.Get(ctx, name+"/settings")
 	if errors.Is(err, NotFound) {
 		return false, nil
@@ -198,12 +203,23 @@ func (c *Client) hasSubscription(ctx context.Context, name string, record *v1.Su
 			"WithBefore %t: choose another name, or first run `coracle subscription rm %s`",
 			name, old.Keyspace, old.KeyspaceId, old.Prefix, old.WithBefore, name)
 	}
+	tooShort := func(flag string, storedMs uint64, named time.Duration) error {
+		return refusal(Conflict, "subscription %q exists with a shorter time, %d ms: raise it with "+
+			"`coracle subscription set %s -k %s %s %ds`", name, storedMs, name, old.Keyspace, flag,
+			(millis(named)+999)/1000)
+	}
+	hasTimeout := old.AckTimeoutMs != 0 && (old.AckTimeoutChosen || old.AckTimeoutMs != millis(ackTimeoutUnasked))
+	if millis(options.Keep) > old.KeepMs {
+		return true, tooShort("--keep", old.KeepMs, options.Keep)
+	} else if hasTimeout && millis(options.AckTimeout) > old.AckTimeoutMs {
+		return true, tooShort("--ack-timeout", old.AckTimeoutMs, options.AckTimeout)
+	}
 	return true, nil
 }
 
 func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOptions) (*v1.SubscriptionRecord, error) {
 	info, retries := c.lookUp(ctx, c.keyspace), options.Retries.or(math.MaxUint32, 30*time.Second)
-	keep, ack := cmp.Or(options.Keep, day), cmp.Or(options.AckTimeout, 30*time.Second)
+	keep, ack := cmp.Or(options.Keep, day), cmp.Or(options.AckTimeout, ackTimeoutUnasked)
 	switch {
 	case info == nil:
 		return nil, refusal(NotFound, "no node knows a keyspace %q", c.keyspace)
@@ -219,6 +235,6 @@ func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOpt
 		Keyspace: info.Name, KeyspaceId: info.Id, Prefix: []byte(options.Prefix), KeepMs: millis(keep),
 		AckTimeoutMs: millis(ack), WithBefore: options.WithBefore, AttemptsMax: retries.Attempts,
 		BackoffMinMs: millis(retries.BackoffMin), BackoffMaxMs: millis(retries.BackoffMax),
-		AttemptsChosen: retries.Attempts != math.MaxUint32,
+		AttemptsChosen: retries.Attempts != math.MaxUint32, AckTimeoutChosen: options.AckTimeout != 0,
 	}, nil
 }

@@ -250,6 +250,22 @@ func (c *Client) checkQueues(ctx context.Context, ops []Op) error {
 	return nil
 }
 
+// checkExists refuses a queue that does not exist. Nobody creates that of a subscription's dead
+// letters, so such a name passes.
+func (q *Queue) checkExists(ctx context.Context) error {
+	if err := checkName("queue", q.name, 64); err != nil || strings.HasSuffix(q.name, "-failed") {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(withoutSpans(ctx), q.client.cluster.timeout())
+	defer cancel()
+	if err := q.locate(ctx); err != nil {
+		return err
+	} else if exists, err := q.store().findQueue(ctx, q.name); exists || err != nil {
+		return err
+	}
+	return refusal(NotFound, "there is no queue %q: check the name and the ring, or call Create first", q.name)
+}
+
 // findQueue reports whether this keyspace of queues has one that was created or has tasks. It marks
 // the latter as created, so that it outlasts them.
 func (c *Client) findQueue(ctx context.Context, name string) (bool, error) {

@@ -96,6 +96,7 @@ func testALife(t *testing.T, queue *coracle.Queue, on site) {
 func testAMissingQueue(t *testing.T, _ *coracle.Queue, on site) {
 	name := on.name + "-other"
 	fails(t, errorOf(on.kv.Queue(name).Push(ctx, nil)), coracle.NotFound)
+	fails(t, on.kv.Queue(name).Work(ctx, coracle.WorkOptions{Drain: true}, nil), coracle.NotFound)
 	fails(t, errorOf(on.kv.Batch(ctx, coracle.Put(name+"/x", nil), coracle.Push(name, nil))), coracle.NotFound)
 	equal(t, must(on.kv.Get(ctx, name+"/x")) == nil, true)
 	must(on.kv.Put(ctx, fmt.Sprintf("%s/due/%016d/%032d", name, 1, 1), nil))

@@ -23,7 +23,7 @@ type WorkOptions struct {
 	// counts as running. By default there is no limit.
 	TimeLimit time.Duration
 	// Drain ends the worker once no task is due and no handler runs. Tasks that are delayed, in a
-	// backoff or held by other workers stay in the queue.
+	// backoff or held by other workers stay in the queue. A queue that does not exist is [NotFound].
 	Drain bool
 
 	_ struct{} // Keeps the fields named, so that a release can add one.
@@ -43,6 +43,11 @@ func (q *Queue) Work(ctx context.Context, options WorkOptions, handle func(conte
 	if options.TimeLimit != 0 && options.TimeLimit < time.Millisecond {
 		return refusal(InvalidArgument, "the time limit is %v, must be at least 1ms, such as "+
 			"60*time.Second", options.TimeLimit)
+	}
+	if options.Drain && ctx.Err() == nil {
+		if err := q.checkExists(ctx); err != nil && ctx.Err() == nil {
+			return err
+		}
 	}
 	slots, running := max(options.Concurrency, 1), 0
 	ends := make(chan struct{}, slots)

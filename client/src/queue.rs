@@ -310,10 +310,23 @@ impl Queue {
         Ok(deleted > 0)
     }
 
-    /// Counts the tasks, by reading all their keys.
+    /// Fails with [`NotFound`](crate::ErrorKind::NotFound) unless the queue was created or has
+    /// tasks. A queue `NAME-failed` passes, since nobody creates that of a subscription.
+    pub async fn check_exists(&self) -> Result<(), Error> {
+        let tasks = &self.tasks().await?;
+        if self.name.ends_with("-failed") {
+            return Ok(());
+        }
+        existence::require(&tasks.keyspace, &self.name, self.owner.name(), tasks.deadline()).await
+    }
+
+    /// Counts the tasks, by reading all their keys. Fails like [`Queue::check_exists`].
     pub async fn info(&self) -> Result<QueueInfo, Error> {
         let Tasks { keyspace, queue, .. } = self.tasks().await?;
         let info = count(&keyspace, format!("{queue}/")).await.map_err(self.explain())?.pop();
+        if info.is_none() {
+            self.check_exists().await?;
+        }
         Ok(info.unwrap_or_else(|| QueueInfo { name: queue.to_string(), ..Default::default() }))
     }
 

@@ -140,6 +140,7 @@ impl DeleteRange {
         let may_be_more = Arc::new(AtomicBool::new(false));
         let deleter = RangeDeleter {
             may_be_more: may_be_more.clone(),
+            has_empty_end: self.is_empty && self.request.end.is_empty(),
             first_key: (!self.is_empty).then(|| first_key(&self.request)).flatten(),
             context: self.context,
             call: ResumingCall::new(driver, timeout, self.request),
@@ -208,6 +209,8 @@ struct RangeDeleter {
     call: ResumingCall<v1::DeleteRangeRequest>,
     /// First key of the range; `None` if it is empty.
     first_key: Option<Bytes>,
+    /// Whether the caller has passed an empty end, which plain gRPC reads as none.
+    has_empty_end: bool,
     /// Number of the stream that delivered the last report.
     last_stream: u64,
     /// Keys deleted by earlier streams.
@@ -224,6 +227,12 @@ impl RangeDeleter {
     async fn next(&mut self) -> Result<Option<DeleteProgress>, Error> {
         if std::mem::take(&mut self.needs_check) {
             limits::check_delete_range(&self.call.request)?;
+            if self.has_empty_end {
+                return Err(Error::invalid(
+                    "the end of a delete-range is empty, so it would delete nothing: to delete \
+                     every later key, leave the end out and set `all`",
+                ));
+            }
             if self.first_key.is_some() {
                 delete_range::check_bounded(&self.call.request, "add `.all()`")
                     .map_err(|fault| Error::invalid(fault.message))?;

@@ -77,6 +77,8 @@ pub struct NewSubscription {
     keyspace: String,
     prefix: Bytes,
     settings: Settings,
+    /// Whether the caller has set `keep`.
+    names_keep: bool,
     with_before: bool,
     with_existing: bool,
     after: Option<Version>,
@@ -166,6 +168,7 @@ impl NewSubscription {
             keyspace: keyspace.into(),
             prefix: Bytes::new(),
             settings: Settings::default(),
+            names_keep: false,
             with_before: false,
             with_existing: false,
             after: None,
@@ -179,10 +182,11 @@ impl NewSubscription {
 
     /// Sets how long unacknowledged changes are kept, up to seven days. Default 24 h.
     pub fn keep(self, keep: Duration) -> NewSubscription {
-        NewSubscription { settings: Settings { keep, ..self.settings }, ..self }
+        NewSubscription { settings: Settings { keep, ..self.settings }, names_keep: true, ..self }
     }
 
-    /// Sets the time after which a delivery without an answer fails, up to a day. Default 30 s.
+    /// Sets the time after which a delivery without an answer fails, up to a day. By default it
+    /// lasts for as long as the program holds it.
     pub fn ack_timeout(self, ack_timeout: Duration) -> NewSubscription {
         NewSubscription { settings: Settings { ack_timeout, ..self.settings }, ..self }
     }
@@ -218,7 +222,8 @@ impl Subscription {
     }
 
     /// Creates the subscription. Returns false, and changes nothing, if one of this name exists.
-    /// Fails with [`ErrorKind::Conflict`] if that one has another keyspace, prefix or `with_before`.
+    /// Fails with [`ErrorKind::Conflict`] if that one has another keyspace, prefix or
+    /// `with_before`, or a shorter `keep` or `ack_timeout` than `new` names.
     ///
     /// The keyspace needs a history of at least a minute. The first subscription of a cluster also
     /// creates the keyspaces `subscriptions` and `queues`, which needs the role `admin`. With
@@ -239,11 +244,15 @@ impl Subscription {
             && settings.keyspace == DEFAULT_KEYSPACE_NAME
             && let Err(refusal) = store::check_only_ring(&self.owner, "subscription", &self.name)
         {
-            return if self.exists_as(&settings).await? { Ok(false) } else { Err(refusal) };
+            return if self.exists_as(&settings, new.names_keep).await? {
+                Ok(false)
+            } else {
+                Err(refusal)
+            };
         }
         store::create(&self.owner, SUBSCRIPTIONS).await?;
         store::create(&self.owner, QUEUES).await?;
-        if self.exists_as(&settings).await? {
+        if self.exists_as(&settings, new.names_keep).await? {
             return Ok(false);
         }
         if self.owner.subscriptions().await?.len() >= SUBSCRIPTIONS_MAX {
@@ -260,11 +269,16 @@ impl Subscription {
         if keyspace.batch(operations).await?.applied.is_some() {
             return Ok(true);
         }
-        self.exists_as(&settings).await.map(|_| false)
+        self.exists_as(&settings, new.names_keep).await.map(|_| false)
     }
 
-    /// Returns whether the subscription exists, and fails if it delivers something else than `new`.
-    async fn exists_as(&self, new: &v1::SubscriptionRecord) -> Result<bool, Error> {
+    /// Returns whether the subscription exists, and fails if it delivers something else than `new`,
+    /// or allows less time.
+    async fn exists_as(
+        &self,
+        new: &v1::SubscriptionRecord,
+        names_keep: bool,
+    ) -> Result<bool, Error> {
         let old = match self.keyspace().await?.get(self.key(SubscriptionKey::Settings)).await {
             Ok(Some(entry)) => self.decode(entry.value)?,
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -273,7 +287,7 @@ impl Subscription {
         self.check_keyspace(&old).await?;
         let v1::SubscriptionRecord { keyspace, prefix, with_before, .. } = &old;
         if (keyspace, prefix, with_before) == (&new.keyspace, &new.prefix, &new.with_before) {
-            return Ok(true);
+            return self.check_times(&old, Settings::of(new), names_keep).map(|()| true);
         }
         let (name, before) = (&self.name, if *with_before { "with" } else { "without" });
         let message = format!(
@@ -283,6 +297,30 @@ impl Subscription {
             prefix.escape_ascii()
         );
         Err(Error::unsent(ErrorKind::Conflict, message))
+    }
+
+    /// Fails if the caller has named a longer time than the stored one.
+    fn check_times(
+        &self,
+        record: &v1::SubscriptionRecord,
+        new: Settings,
+        names_keep: bool,
+    ) -> Result<(), Error> {
+        let (name, keyspace, old) = (&self.name, &record.keyspace, Settings::of(record));
+        for (flag, stored, named) in [
+            ("--keep", old.keep, names_keep.then_some(new.keep)),
+            ("--ack-timeout", old.ack_timeout, new.chosen_ack_timeout()),
+        ] {
+            if let Some(named) = named.filter(|named| *named > stored) {
+                let message = format!(
+                    "subscription {name:?} exists with a shorter time, {stored:?}: raise it with \
+                     `coracle subscription set {name} -k {keyspace} {flag} {}s`",
+                    millis(named).div_ceil(1_000)
+                );
+                return Err(Error::unsent(ErrorKind::Conflict, message));
+            }
+        }
+        Ok(())
     }
 
     /// Changes the settings that `change` changes, and returns the old and the new ones. Members

@@ -672,7 +672,7 @@ export interface Subscription {
   keyspace: string;
   prefix: Text;
   keepMs: number;
-  ackTimeoutMs: number;
+  ackTimeoutMs: number | null;
   attempts: number | null;
   backoffMinMs: number;
   backoffMaxMs: number;

@@ -13,7 +13,7 @@ use coracle_client::{Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, Wa
 use coracle_proto::queue::WAIT_MAX;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::failure::Failure;
 use crate::locks::{RETRY_PAUSE, is_passing};
@@ -35,9 +35,6 @@ const LEASE_MIN: Duration = Duration::from_secs(1);
 
 /// Growth of a worker's pause with each take that finds nothing, although a task seemed due.
 const MISS_PAUSE: Duration = Duration::from_millis(10);
-
-/// Longest wait of a leaving member for its deliveries, which a program may never answer.
-const LEAVE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 type Requests = mpsc::UnboundedReceiver<Request>;
 
@@ -169,7 +166,12 @@ async fn own_watch(mut events: WatchStream, mut requests: Requests) {
 /// Answers deliveries and gaps, and leaves at the end.
 async fn own_member(mut member: Member, mut requests: Requests) {
     while let Some(mut request) = requests.recv().await {
-        let Some(Some(next)) = wanted(&mut request, &mut requests, member.next()).await else {
+        // The packages ask again only after the handler of a gap has returned.
+        let next = async {
+            member.acknowledge_gap();
+            member.next().await
+        };
+        let Some(Some(next)) = wanted(&mut request, &mut requests, next).await else {
             break;
         };
         let answer = match next {
@@ -193,7 +195,7 @@ async fn own_member(mut member: Member, mut requests: Requests) {
         drop(request.reply.send(answer));
     }
     drop(requests);
-    if let Ok(Err(error)) = timeout(LEAVE_WAIT_MAX, member.leave()).await {
+    if let Err(error) = member.leave().await {
         tracing::debug!(%error, "a member has not left, and is left to expire");
     }
 }
@@ -206,11 +208,14 @@ async fn own_delivery(delivery: Delivery, mut requests: Requests) {
             drop(reply.send(Ok(Value::Flag(is_held))));
             continue;
         }
-        match named.call == "done" {
-            true => delivery.ack(),
-            false => delivery.fail(),
-        }
-        drop(reply.send(Ok(Value::Flag(true))));
+        let result = match named.call == "done" {
+            true => delivery.try_ack(),
+            false => {
+                delivery.fail();
+                Ok(())
+            }
+        };
+        drop(reply.send(result.map(|()| Value::Flag(true)).map_err(Failure::from)));
         return;
     }
 }
@@ -261,6 +266,11 @@ impl QueueWorker {
         request: &mut Request,
         requests: &mut Requests,
     ) -> Option<Result<Option<Task>, Error>> {
+        if self.drains
+            && let Err(error) = wanted(request, requests, self.queue.check_exists()).await?
+        {
+            return Some(Err(error));
+        }
         let mut pause = Duration::ZERO;
         loop {
             wanted(request, requests, std::future::ready(())).await?;

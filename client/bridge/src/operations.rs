@@ -117,6 +117,16 @@ async fn create_keyspace(client: &Client, named: &Named) -> Result<Value, Failur
             if !ring.is_empty() {
                 check_ring(&admin, name, ring).await?;
             }
+            let history_ms = named.duration("history").unwrap_or_default().as_millis();
+            if history_ms > info.history.as_millis() {
+                let message = format!(
+                    "keyspace {name:?} exists with a shorter history, {:?}: raise it with \
+                     `coracle keyspace set {name} --history {}s`",
+                    info.history,
+                    history_ms.div_ceil(1_000)
+                );
+                return Err(Failure::new(ErrorKind::Conflict, Outcome::NotApplied, message));
+            }
             Ok(Value::Flag(false))
         }
         Some(_) => {

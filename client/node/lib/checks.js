@@ -196,7 +196,7 @@ const CONDITION = {
   ...IF_PRESENT,
 };
 const COUNTER = { ttlMs: positiveDuration, keepTtl: flag };
-const BOUNDS = { min: amount, max: amount };
+const BOUNDS = { min: required(amount), max: required(amount) };
 const STEPS = { all: flag, atomic: flag, stepKeys: whole(1, 10_000), resume };
 const SCAN = {
   limit: whole(1, Number.MAX_SAFE_INTEGER),
@@ -227,16 +227,16 @@ const RULES = {
   delete: rules(CALL, IF_PRESENT),
   increment: rules({ ...CALL, ...COUNTER }),
   putOperation: rules({ ttlMs: positiveDuration, keepTtl: keptTtl, keyspace: text }, CONDITION),
-  incrementOperation: rules({ ...COUNTER, ...BOUNDS, keyspace: text }, CONDITION),
+  incrementOperation: rules({ ...COUNTER, keyspace: text }, { ...BOUNDS, ...CONDITION }),
   putIn: rules({ ttlMs: positiveDuration, keepTtl: keptTtl }),
   guardedPut: rules({ ...CALL, ttlMs: positiveDuration, keepTtl: keptTtl }),
-  incrementIn: rules({ ...COUNTER, ...BOUNDS }),
+  incrementIn: rules(COUNTER, BOUNDS),
   condition: rules({ keyspace: text }, CONDITION),
   scanIn: rules({ limit: SCAN.limit, reverse: flag, prefix: bound, start: bound, end: bound }),
   scan: rules({ ...CALL, ...SCAN, at: version, prefix: bound, start: bound, end: bound }),
   place: rules({ keyspace: text }),
   getAndPut: rules({ ...CALL, ttlMs: positiveDuration }),
-  incrementWithin: rules({ ...CALL, ttlMs: positiveDuration, ...BOUNDS }),
+  incrementWithin: rules({ ...CALL, ttlMs: positiveDuration }, BOUNDS),
   list: rules({ ...CALL, ...RANGE, ...PAGE }),
   limited: rules({ ...CALL, limit: SCAN.limit }),
   newKeyspace: rules({ ...CALL, entity: text, historyMs: duration, ring: text }),

@@ -124,7 +124,8 @@ class Work {
 
   /**
    * Runs a function, and answers with success. If it throws, fails the attempt and rethrows. An
-   * answer that cannot be stored is no error: the work then comes again.
+   * answer that cannot be stored is no error: the work then comes again. A delivery rejects like
+   * its `ack`.
    * @template T
    * @param {() => T | PromiseLike<T>} body
    * @returns {Promise<T>}
@@ -136,7 +137,9 @@ class Work {
       call = "done";
       return result;
     } finally {
-      await ask(this, { call }).catch(() => {});
+      await ask(this, { call }).catch((error) => {
+        if (this instanceof Delivery && error.kind === "Conflict") throw error;
+      });
     }
   }
 
@@ -252,7 +255,8 @@ class Delivery extends Work {
   }
 
   /**
-   * Acknowledges the change, which the member stores within 2 s.
+   * Acknowledges the change, which the member stores within 2 s. Rejects with "Conflict" if that
+   * has no effect: the change was handed out again, or the member has lost the partition.
    * @returns {Promise<void>}
    */
   async ack() {
@@ -341,7 +345,7 @@ class Queue {
   }
 
   /**
-   * Counts the tasks, by reading all their keys.
+   * Counts the tasks, by reading all their keys. Rejects unless the queue was created.
    * @param {CallOptions} [options]
    * @returns {Promise<QueueInfo>}
    */
@@ -417,7 +421,7 @@ class Subscription {
   /**
    * Subscribes to the keyspace on which `subscribe()` was called. A cluster's first subscription
    * needs the role "operate". Rejects if one of this name has another keyspace, `prefix` or
-   * `withBefore`.
+   * `withBefore`, or a shorter `keepMs` or `ackTimeoutMs` than you name.
    * @param {SubscriptionOptions} [options]
    * @returns {Promise<boolean>} False, without any change, if it exists.
    */

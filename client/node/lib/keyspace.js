@@ -393,7 +393,7 @@ class Keyspace {
 
   /**
    * Creates a keyspace, which needs the role "operate". Rejects with "Conflict" if it exists with
-   * another entity rule, or in another ring than the named one.
+   * another entity rule, or with a shorter history or another ring than you name.
    * @param {string} name
    * @param {KeyspaceOptions} [options]
    * @returns {Promise<boolean>} False if it exists.

@@ -130,8 +130,8 @@
 /**
  * Limits of a counter.
  * @typedef {object} Bounds
- * @property {number | bigint | undefined} [min] Lowest sum, inclusive.
- * @property {number | bigint | undefined} [max] Highest sum, inclusive.
+ * @property {number | bigint} [min] Lowest sum, inclusive.
+ * @property {number | bigint} [max] Highest sum, inclusive.
  * @property {number | undefined} [ttlMs] Time to live of a counter that this increment creates.
  */
 
@@ -177,7 +177,7 @@
  * Time limits of a subscription.
  * @typedef {object} SubscriptionTimes
  * @property {number | undefined} [keepMs] How long unacknowledged changes are kept. Default a day.
- * @property {number | undefined} [ackTimeoutMs] Time for a delivery's answer. Default 30,000.
+ * @property {number | undefined} [ackTimeoutMs] Time for a delivery's answer. Default none.
  */
 
 /**

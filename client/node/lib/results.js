@@ -46,12 +46,15 @@ class Entry {
   }
 
   /**
-   * Lets the entry stand for its value in `Number(entry)`, `entry > 3` and templates. As with any
-   * text, `entry + 1` appends.
+   * Lets the entry stand for its value in `Number(entry)`, `entry > 3` and templates. `+` and `==`
+   * throw a TypeError, since they do not say whether they mean text or a number.
    * @param {string} hint
    * @returns {string | number}
    */
   [Symbol.toPrimitive](hint) {
+    if (hint === "default") {
+      throw new TypeError("an entry is no number or text: write Number(entry) or entry.text");
+    }
     const text = this.value.toString();
     // A larger counter stays text, so that `BigInt(entry)` loses no digits.
     const isNumber = hint === "number" && Math.abs(Number(text)) <= Number.MAX_SAFE_INTEGER;
@@ -218,7 +221,7 @@ function utf8(bytes) {
  */
 
 /**
- * Changes that a subscription may have lost. Receiving a gap acknowledges it.
+ * Changes that a subscription may have lost. The gap ends once `onGap` has returned.
  * @typedef {object} Gap
  * @property {number} partition From 0 to 63. Each reports its own gap.
  * @property {string} after The lost changes lie above this version.

@@ -88,6 +88,8 @@ test("mistaken arguments are refused before anything is written", async (t) => {
       [async () => new Delete("a", { [name]: undefined }), /is undefined/],
     ]),
     [() => kv.delete("a", { ifVersion: undefined }), /is undefined/],
+    [() => kv.tryIncrement("a", { max: undefined }), /is undefined/],
+    [() => kv.incrementWithin("a", -1, { min: undefined }), /is undefined/],
     [() => kv.put("a", "b", { ttl: 60 }), /unknown option ttl: .*ttlMs/],
     [() => kv.put("a", "b", "EX", 60), /options must be an object/],
     [() => kv.put("a", "b", { ifAbsent: true, ifValue: "c" }), /exclude each other/],

@@ -15,6 +15,7 @@ from ._described import Async, Blocking
 from ._errors import (
     ClosedError,
     ConditionFailedError,
+    ConflictError,
     CoracleError,
     DiskFullError,
     InvalidArgumentError,
@@ -69,6 +70,7 @@ __all__ = [
     "Client",
     "ClosedError",
     "ConditionFailedError",
+    "ConflictError",
     "Consistency",
     "CoracleError",
     "Counted",

@@ -66,6 +66,12 @@ class NotFoundError(CoracleError):
     kind = "NotFound"
 
 
+class ConflictError(CoracleError):
+    """The object exists with other settings, or an acknowledgement came too late."""
+
+    kind = "Conflict"
+
+
 class VersionGoneError(CoracleError):
     """The version to read is older than the keyspace's history."""
 

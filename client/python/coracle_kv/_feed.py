@@ -1,7 +1,6 @@
 """Defines snapshots, queues and subscriptions, and the tasks and deliveries that they hand out."""
 
 import asyncio
-import contextlib
 import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
@@ -22,7 +21,7 @@ from ._described import (
     run_async,
     stream,
 )
-from ._errors import ClosedError, CoracleError, create_error
+from ._errors import ClosedError, ConflictError, CoracleError, create_error
 from ._native import Call, Calls, Entry, Item
 from ._results import Change, DeadLetter, DeadTask, Gap, QueueInfo
 from ._scans import scan_items
@@ -140,16 +139,22 @@ class _Work(Described[Mode]):
             self._taking.cancel()
 
     def __exit__(self: "_Work[Blocking]", kind: object, *exception: object) -> None:
-        # An error here would end the worker, and work without an answer comes again anyway.
-        with contextlib.suppress(CoracleError):
-            run(self._answer("done" if kind is None else "fail"))
+        run(self._finish(kind))
 
     async def __aexit__(self: "_Work[Async]", kind: object, *exception: object) -> None:
         await self._leave(kind)
 
     async def _leave(self, kind: object) -> None:
-        with contextlib.suppress(CoracleError):
-            await run_async(self._answer("done" if kind is None else "fail"))
+        await run_async(self._finish(kind))
+
+    def _finish(self, kind: object) -> Steps[None]:
+        try:
+            yield from self._answer("done" if kind is None else "fail")
+        except CoracleError as error:
+            # An error here ends the worker, and work without an answer comes again anyway. But a
+            # change that was acknowledged too late may have been overtaken.
+            if isinstance(self, Delivery) and isinstance(error, ConflictError):
+                raise
 
     def __del__(self) -> None:
         self._taking.cancel()
@@ -211,7 +216,8 @@ class Task(_Work[Mode]):
 class Delivery(_Work[Mode]):
     """One attempt to deliver a change. `with` acknowledges it, or fails it on an exception.
 
-    The entity's next change waits for that. A delivery that is garbage collected fails.
+    The entity's next change waits for that. A delivery that is garbage collected fails. `with`
+    raises like `ack`.
     """
 
     change: Change
@@ -228,7 +234,11 @@ class Delivery(_Work[Mode]):
 
     @call
     def ack(self) -> Steps[None]:
-        """Acknowledges the change, which the member stores within 2 s."""
+        """Acknowledges the change, which the member stores within 2 s.
+
+        Raises `ConflictError` if that has no effect: the `ack_timeout` has passed and the change
+        was handed out again, or the member has lost the partition.
+        """
         yield from self._answer("done")
 
     @call
@@ -301,7 +311,8 @@ class Queue(_Source[Mode]):
         """Takes one task at a time, as you iterate. It waits for tasks and through outages.
 
         Args:
-            drain: Ends the loop once no task is due, and raises in an outage.
+            drain: Ends the loop once no task is due, and raises in an outage, or unless the
+                queue was created.
             time_limit: Time after which an attempt fails; none by default. `async with task` then
                 cancels its body and raises `TimedOutError`. A blocking body runs on.
             lease: Time for which a task outlasts a dead worker; 30 s by default, at least 1 s.
@@ -314,7 +325,7 @@ class Queue(_Source[Mode]):
 
     @call
     def info(self, *, timeout: Duration | None = None) -> Steps[QueueInfo]:
-        """Counts the tasks, by reading all their keys."""
+        """Counts the tasks, by reading all their keys. Raises `NotFoundError` like `push`."""
         return QueueInfo(*(yield self._ask("queueInfo", timeout)))
 
     @call
@@ -375,8 +386,9 @@ class Subscription(_Source[Mode]):
     ) -> Steps[bool]:
         """Subscribes to the client's keyspace. Returns false, and changes nothing, if it exists.
 
-        Raises `ConflictError` if that one has another keyspace, `prefix` or `with_before`. A
-        cluster's first subscription needs the role `operate`.
+        Raises `ConflictError` if that one has another keyspace, `prefix` or `with_before`, or a
+        shorter `keep` or `ack_timeout` than you name. A cluster's first subscription needs the
+        role `operate`.
 
         Args:
             prefix: Restricts the changes to keys that begin with it.
@@ -384,7 +396,7 @@ class Subscription(_Source[Mode]):
             with_snapshot: First delivers the keys that exist, as puts.
             with_before: Also delivers the entry that each change replaced.
             keep: How long unacknowledged changes are kept; 24 h by default.
-            ack_timeout: Time after which a delivery without an answer fails; 30 s by default.
+            ack_timeout: Time after which a delivery without an answer fails; none by default.
             attempts: Attempts after which a change becomes a dead letter; no limit by default.
             backoff_min: Wait after the first failure, which then doubles; 0.1 s by default.
             backoff_max: The longest such wait; 30 s by default.

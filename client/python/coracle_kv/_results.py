@@ -170,7 +170,7 @@ class Resolved:
 
 @dataclass(slots=True)
 class Gap:
-    """Changes that a subscription may have lost. Receiving a gap acknowledges it."""
+    """Changes that a subscription may have lost. The gap ends once `on_gap` has returned."""
 
     partition: int
     """The partition, from 0 to 63. Each reports its own gap."""

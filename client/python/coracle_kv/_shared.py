@@ -81,7 +81,8 @@ class SharedCalls(Described[Mode]):
         Args:
             entity: The part of a key that selects its shard: `whole`, `delimiter:/` or `prefix:8`.
                 An existing keyspace with another rule raises an error.
-            history: How long old versions stay readable, if this call creates it.
+            history: How long old versions stay readable. An existing keyspace with a shorter
+                history raises an error.
             ring: The ring that holds its keys. With several rings, a new keyspace must name one.
                 An existing keyspace in another ring than the named one raises an error.
             timeout: The timeout of the whole call. Without it, each step has the client's.

@@ -12,8 +12,10 @@ from coracle_kv import (
     Change,
     Client,
     ClosedError,
+    ConflictError,
     CoracleError,
     InvalidArgumentError,
+    NotFoundError,
     Put,
     Resolved,
     Touch,
@@ -44,6 +46,9 @@ def test_a_keyspace_is_created_once_and_keeps_its_rule(clients):
     assert not kv.create_keyspace(name, entity="delimiter:/")
     with pytest.raises(CoracleError, match="another entity rule"):
         kv.create_keyspace(name)
+    assert not kv.create_keyspace(name, entity="delimiter:/", history=60)
+    with pytest.raises(ConflictError, match=f"keyspace set {name} --history 3600s"):
+        kv.create_keyspace(name, entity="delimiter:/", history=3600)
 
 
 def test_a_watch_continues_a_snapshot_through_several_batches(clients):
@@ -122,6 +127,26 @@ def test_a_failed_delivery_comes_again(clients):
         assert await kv.subscribe(name).dead_letters() == []
 
     asyncio.run(main())
+
+
+def test_a_late_acknowledgement_raises(coracle: MemoryCluster) -> None:
+    kv = coracle.client()
+    kv.subscribe("slow").create(ack_timeout=0.2)
+    kv.put("k", "v")
+    deliveries = iter(kv.subscribe("slow"))
+    with pytest.raises(ConflictError, match="too late"), next(deliveries):
+        second = next(deliveries)
+    with second:
+        second.ack()
+
+
+def test_a_misspelt_queue_and_an_empty_end_are_refused(coracle: MemoryCluster) -> None:
+    kv = coracle.client()
+    kv.queue("jobs").create()
+    with pytest.raises(NotFoundError, match="queue create jbos"):
+        list(kv.queue("jbos").consume(drain=True))
+    with pytest.raises(InvalidArgumentError, match="leave the end out"):
+        kv.delete_range(start="b", end="")
 
 
 def test_the_keyspace_default_can_be_named(clients: tuple[Client, AsyncClient, str]) -> None:

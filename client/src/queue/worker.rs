@@ -78,7 +78,8 @@ impl Worker {
     }
 
     /// Ends the worker when no task is due and none of its handlers runs. Tasks that are delayed,
-    /// as after a failure, stay in the queue. An outage then ends it too, with the error.
+    /// as after a failure, stay in the queue. An outage then ends it too, with the error, and so
+    /// does a queue that [does not exist](Queue::check_exists).
     pub fn drain(mut self) -> Worker {
         self.drains = true;
         self
@@ -107,6 +108,9 @@ impl Worker {
         Box::pin(async move {
             if self.concurrency == 0 || self.time_limit.is_zero() {
                 return Err(Error::invalid("concurrency and time_limit must be above zero"));
+            }
+            if self.drains {
+                self.queue.check_exists().await?;
             }
             let mut running = JoinSet::new();
             let result = loop {

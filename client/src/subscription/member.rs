@@ -18,14 +18,15 @@ use super::runner::{Runner, Shared};
 use super::state::{Letter, Next, State, Ticket};
 use crate::answer::Version;
 use crate::client::Keyspace;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::watch::Change;
 
 /// One member of a subscription, as a stream of its share of the changes. It joins at the first
-/// poll, waits out outages, and ends after any other error.
+/// poll, waits out outages, and ends after any error but that of a late [`Delivery::ack`].
 ///
-/// The next change of an entity comes once the previous one is acknowledged. A member that is not
-/// polled for the acknowledgement timeout while changes wait gives up its partitions until it is.
+/// The next change of an entity comes once the previous one is acknowledged. A member without a
+/// delivery out that is not polled while changes wait gives up its partitions until it is: after
+/// the acknowledgement timeout, or 30 s without one.
 ///
 /// Dropping it counts as a death: others take over after 10 s, and repeat the last changes. Call
 /// [`Member::leave`] to avoid both.
@@ -50,8 +51,8 @@ pub enum Message {
     /// A change to acknowledge.
     Change(Delivery),
     /// Changes may have been lost, because the subscription fell behind its history. Rebuild what
-    /// depends on them from a snapshot, and only then poll the member again, which acknowledges the
-    /// gap. If the member ends or leaves before that, the next one gets the gap.
+    /// depends on them from a snapshot, and then call [`Member::acknowledge_gap`]. A poll before
+    /// that ends the member with [`ErrorKind::VersionGone`], and the next member gets the gap.
     Gap {
         /// The partition, from 0 to 63. Each reports its own gap.
         partition: u8,
@@ -68,7 +69,7 @@ pub struct Delivery {
     change: Change,
     attempt: u32,
     source: Source,
-    is_acknowledged: bool,
+    is_answered: bool,
     shared: Arc<Shared>,
 }
 
@@ -95,8 +96,15 @@ impl Member {
         Member { owner, shared, name: name.ok(), bound_to, has_ended: false, stop: None }
     }
 
-    /// Waits for the deliveries that are out, stores the cursors, and frees the partitions, which
-    /// other members take within 3 s. Returns the error that has ended the stream, if any.
+    /// Ends the gap that came last, once its lost changes are made up for. Without one, it does
+    /// nothing.
+    pub fn acknowledge_gap(&mut self) {
+        self.shared.state.lock().acknowledge_gap(Instant::now());
+    }
+
+    /// Waits for the deliveries that are out, so answer or drop your own first. Then stores the
+    /// cursors, and frees the partitions, which other members take within 3 s. Returns the error
+    /// that has ended the stream, if any.
     pub async fn leave(self) -> Result<(), Error> {
         if self.name.is_some() {
             return Ok(());
@@ -142,6 +150,19 @@ impl Stream for Member {
             member.has_ended = true;
             return Poll::Ready(end.err().map(Err));
         }
+        if let Some(error) = state.late_ack.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
+        if let Some((partition, after, oldest)) = state.gap_out {
+            (member.has_ended, state.wants_to_leave) = (true, true);
+            member.shared.writer.notify_one();
+            let message = format!(
+                "partition {partition} has lost the changes above {after} up to {oldest}: on \
+                 `Message::Gap`, rebuild what depends on them from a snapshot, and call \
+                 `Member::acknowledge_gap` before the next poll"
+            );
+            return Poll::Ready(Some(Err(Error::unsent(ErrorKind::VersionGone, message))));
+        }
         let next = state.next(Instant::now());
         state.consumer = next.is_none().then(|| context.waker().clone());
         if std::mem::take(&mut state.stands_aside) || state.find(Partition::wants_count).is_some() {
@@ -162,7 +183,7 @@ impl Stream for Member {
             }
         };
         let (change, shared) = (Change::from_wire(change), member.shared.clone());
-        let delivery = Delivery { change, attempt, source, is_acknowledged: false, shared };
+        let delivery = Delivery { change, attempt, source, is_answered: false, shared };
         Poll::Ready(Some(Ok(Message::Change(delivery))))
     }
 }
@@ -186,8 +207,8 @@ impl Delivery {
         matches!(self.source, Source::Letter(_))
     }
 
-    /// Allows until `timeout` from now, and at most a day, for the answer, so that long work does
-    /// not run twice. Returns false if the delivery has timed out, or the member lacks its lease.
+    /// Allows at least until `timeout` from now, up to a day, in spite of an `ack_timeout`. Returns
+    /// false if the delivery has timed out, or the member lacks its lease.
     pub fn extend(&self, timeout: Duration) -> bool {
         match &self.source {
             Source::Partition(ticket) => {
@@ -199,32 +220,50 @@ impl Delivery {
     }
 
     /// Acknowledges the change. The member stores that within 2 s, unless it loses the partition.
+    /// If it comes too late to count, the member's next poll yields the error of
+    /// [`Delivery::try_ack`].
     pub fn ack(mut self) {
-        self.is_acknowledged = true;
+        if !self.answer(true) {
+            self.shared.state.lock().late_ack = Some(self.late_error());
+            self.shared.wake_consumer();
+        }
+    }
+
+    /// Like [`Delivery::ack`], but fails with [`ErrorKind::Conflict`] if it has no effect, because
+    /// the change was handed out again, or the member has lost the partition.
+    pub fn try_ack(mut self) -> Result<(), Error> {
+        if self.answer(true) { Ok(()) } else { Err(self.late_error()) }
     }
 
     /// Fails the attempt. The change comes again after the subscription's backoff. If the attempts
     /// are limited, it becomes a dead letter in the queue `NAME-failed` after the last.
     pub fn fail(self) {}
-}
 
-impl Drop for Delivery {
-    fn drop(&mut self) {
+    fn late_error(&self) -> Error {
+        let message = format!(
+            "the acknowledgement of version {} came too late, so the change may be handled again, \
+             or later ones may have overtaken it: its ack_timeout has passed, or its member has \
+             lost the partition. Raise a timeout that is too short with `coracle subscription set \
+             --ack-timeout`",
+            self.change.version
+        );
+        Error::unsent(ErrorKind::Conflict, message)
+    }
+
+    /// Ends the delivery, and returns whether the answer counts.
+    fn answer(&mut self, is_ack: bool) -> bool {
+        self.is_answered = true;
         let ticket = match &mut self.source {
             Source::Partition(ticket) => &*ticket,
             Source::Letter(acknowledge) => {
-                if let Some(acknowledge) = acknowledge.take().filter(|_| self.is_acknowledged) {
-                    // The member may have ended. The letter then stays.
-                    let _ = acknowledge.send(());
-                }
-                return;
+                // The member may have ended. The letter then stays.
+                return acknowledge.take().is_some_and(|it| !is_ack || it.send(()).is_ok());
             }
         };
         let mut state = self.shared.state.lock();
         let (was_full, generation) = (!state.has_room(), state.generation);
-        state.settle(ticket, self.is_acknowledged, Instant::now());
-        if !self.is_acknowledged || self.attempt > 1 || state.find(Partition::is_leaving).is_some()
-        {
+        let counts = state.settle(ticket, is_ack, Instant::now());
+        if !is_ack || self.attempt > 1 || state.find(Partition::is_leaving).is_some() {
             self.shared.writer.notify_one();
         }
         let has_resumed = state.generation != generation;
@@ -233,6 +272,15 @@ impl Drop for Delivery {
             self.shared.reader.notify_one();
         }
         self.shared.wake_consumer();
+        counts
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            self.answer(false);
+        }
     }
 }
 

@@ -293,10 +293,19 @@ impl Partition {
     }
 
     /// Ends a delivery. A late acknowledgement counts unless the change was handed out again.
-    pub(super) fn settle(&mut self, id: &ChangeId, ticket: u64, is_ack: bool, now: Instant) {
-        if self.open.get(id).is_some_and(|open| open.ticket == Some(ticket)) {
+    /// Returns whether the answer counts.
+    pub(super) fn settle(
+        &mut self,
+        id: &ChangeId,
+        ticket: u64,
+        is_ack: bool,
+        now: Instant,
+    ) -> bool {
+        let is_current = self.open.get(id).is_some_and(|open| open.ticket == Some(ticket));
+        if is_current {
             if is_ack { self.close(id) } else { self.fail(id, now) }
         }
+        is_current
     }
 
     /// Postpones the deadline of a delivery. Returns false if the delivery has ended.

@@ -20,6 +20,9 @@ use crate::error::Error;
 /// How long after sending a renewal a member delivers: 3 s less than its key lives.
 const LEASE: Duration = Duration::from_secs(7);
 
+/// How long a delivery without a timeout lasts: longer than any process.
+const ENDLESS: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
 /// Changes of the watched partitions at which a member stops reading. The log keeps the rest.
 const BUFFER_BYTES: usize = 16 << 20;
 
@@ -47,7 +50,9 @@ pub(super) struct State {
     /// The partition that is asked first, so that all get their turn.
     turn: u8,
     /// The partition and the versions of the gap that the consumer is handling.
-    gap_out: Option<(u8, u64, u64)>,
+    pub(super) gap_out: Option<(u8, u64, u64)>,
+    /// The error of an acknowledgement without effect, which the consumer gets next.
+    pub(super) late_ack: Option<Error>,
     /// The dead letter that waits for the consumer.
     pub(super) letter: Option<Letter>,
     /// Dead letters are being redelivered, so one may be taken and not yet deleted.
@@ -96,6 +101,7 @@ impl State {
             tickets: 0,
             turn: 0,
             gap_out: None,
+            late_ack: None,
             letter: None,
             is_redelivering: false,
             consumer: None,
@@ -274,15 +280,19 @@ impl State {
         watched.filter(|(_, it)| is_in_the_way(it)).map(|(number, _)| *number).collect()
     }
 
-    /// Returns the next message, if one is ready and the lease holds. Asking acknowledges the gap
-    /// that came last.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Next> {
+    /// Ends the gap that the consumer is handling, if any.
+    pub(super) fn acknowledge_gap(&mut self, now: Instant) {
         self.active_at = now;
         if let Some((number, after, oldest)) = self.gap_out.take()
             && let Some(partition) = self.partitions.get_mut(&number)
         {
             partition.acknowledge_gap(after, oldest);
         }
+    }
+
+    /// Returns the next message, if one is ready and the lease holds.
+    pub(super) fn next(&mut self, now: Instant) -> Option<Next> {
+        self.active_at = now;
         if !self.has_lease(now) {
             return None;
         }
@@ -310,13 +320,13 @@ impl State {
         None
     }
 
-    /// Ends a delivery, unless its partition is lost.
-    pub(super) fn settle(&mut self, ticket: &Ticket, is_ack: bool, now: Instant) {
+    /// Ends a delivery, unless its partition is lost. Returns whether the answer counts.
+    pub(super) fn settle(&mut self, ticket: &Ticket, is_ack: bool, now: Instant) -> bool {
         self.active_at = now;
-        if let Some(partition) = self.partitions.get_mut(&ticket.partition) {
-            partition.settle(&ticket.id, ticket.number, is_ack, now);
-            self.generation += u64::from(partition.resume());
-        }
+        let Some(partition) = self.partitions.get_mut(&ticket.partition) else { return false };
+        let is_current = partition.settle(&ticket.id, ticket.number, is_ack, now);
+        self.generation += u64::from(partition.resume());
+        is_current && self.end.is_none()
     }
 
     /// Lets a delivery last until `timeout` from now. Returns whether this member still has it.
@@ -336,12 +346,12 @@ impl State {
         now < self.lease_until
     }
 
-    /// Returns whether the consumer has let messages wait beyond the acknowledgement timeout. A gap
-    /// has none, or a long rebuild would begin again and again.
+    /// Returns whether the consumer holds no delivery, and has let messages wait for too long. A
+    /// gap has no limit, or a long rebuild would begin again and again.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.consumer.is_none()
             && self.gap_out.is_none()
-            && now >= self.active_at + self.ack_timeout()
+            && now >= self.active_at + Settings::of(&self.settings).patience()
             && self.find(Partition::has_deliveries_out).is_none()
             && self.find(Partition::has_work).is_some()
     }
@@ -367,7 +377,7 @@ impl State {
     }
 
     fn ack_timeout(&self) -> Duration {
-        Settings::of(&self.settings).ack_timeout
+        Settings::of(&self.settings).ack_timeout.min(ENDLESS)
     }
 
     fn bytes(&self) -> usize {

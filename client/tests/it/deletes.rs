@@ -89,7 +89,8 @@ async fn an_empty_range_is_empty_and_not_everything() {
         for (start, end) in [("k00", ""), ("", ""), ("k02", "k01")] {
             let call = kv.delete_range(start..end);
             let call = if atomic { call.atomic() } else { call };
-            assert_eq!(call.await.expect("nothing to do").deleted, 0);
+            let expected = if end.is_empty() { Err(ErrorKind::InvalidArgument) } else { Ok(0) };
+            assert_eq!(call.await.map(|it| it.deleted).map_err(|it| it.kind()), expected);
         }
         let outside = kv.delete_range(.."k").prefix("k0");
         assert_eq!(outside.await.expect("nothing to do").deleted, 0);

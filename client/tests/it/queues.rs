@@ -510,6 +510,8 @@ async fn only_a_queue_that_was_created_or_has_tasks_takes_a_push() {
     let order = [Operation::put("order", ""), Operation::push("jbos", "")];
     for error in [
         kv.queue("jbos").push("").await.unwrap_err(),
+        kv.queue("jbos").info().await.unwrap_err(),
+        kv.queue("jbos").worker().drain().run(async |_| Ok::<(), String>(())).await.unwrap_err(),
         kv.batch(order).await.unwrap_err(),
         kv.transact(|tx| async move { tx.push("jbos", "") }).await.unwrap_err(),
     ] {

@@ -95,7 +95,7 @@ async fn a_change_fails_ten_times_before_the_next_of_its_entity_comes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_ignored() {
+async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_an_error() {
     let new = NewSubscription::new("default").ack_timeout(5 * SECOND);
     let (_fake, client, mailer) = start_with(new).await;
     let version = put(&client, "a").await;
@@ -104,8 +104,28 @@ async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_ignored() {
     let second = delivery(&mut member).await;
     assert_eq!((second.attempt(), started.elapsed().as_secs()), (2, 5));
     first.ack();
+    assert_eq!(member.next().await.unwrap().unwrap_err().kind(), ErrorKind::Conflict);
     drop(second);
     assert_eq!(consume(&mut member, 5).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_delivery_keeps_its_partition_unless_somebody_chose_a_timeout() {
+    let (_fake, client, mailer) = start().await;
+    let (_, next) = (put(&client, "a").await, put(&client, "a").await);
+    let (mut slow, mut other) = (mailer.clone().stream(), mailer.clone().stream());
+    let held = delivery(&mut slow).await;
+    assert_eq!(consume(&mut other, 75).await, []);
+    held.try_ack().unwrap();
+    slow.leave().await.unwrap();
+    assert_eq!(consume(&mut other, 10).await, [next]);
+
+    mailer.set(|settings| settings.ack_timeout = 30 * SECOND).await.unwrap();
+    assert_eq!(consume(&mut other, 4).await, []);
+    let version = put(&client, "a").await;
+    let held = delivery(&mut other).await;
+    assert_eq!(consume(&mut other, 35).await, [version]);
+    assert_eq!(held.try_ack().unwrap_err().kind(), ErrorKind::Conflict);
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,7 +293,8 @@ async fn a_member_that_has_slept_through_its_lease_cannot_acknowledge() {
     fake.advance(11 * SECOND);
     let mut other = fake.client().await.subscribe("mailer").stream();
     let current = delivery(&mut other).await;
-    stale.ack();
+    // The member may not have noticed its loss yet.
+    drop(stale.try_ack());
     assert_eq!(current.change().version, version);
     assert_eq!(consume(&mut sleeper, 10).await, []);
     assert!(mailer.info().await.unwrap().acknowledged < version);
@@ -339,6 +360,8 @@ async fn changes_are_kept_beyond_the_history_and_then_reported_as_gaps() {
     for _ in 0..70 {
         let mut restarted = mailer.clone().stream();
         assert!(matches!(message(&mut restarted).await, Message::Gap { .. }));
+        let error = restarted.next().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("Member::acknowledge_gap"), "{error}");
         restarted.leave().await.unwrap();
     }
     assert_eq!(mailer.info().await.unwrap().acknowledged, acknowledged);
@@ -358,6 +381,7 @@ async fn changes_are_kept_beyond_the_history_and_then_reported_as_gaps() {
                 delivery.ack();
             }
         }
+        member.acknowledge_gap();
     }
     assert_eq!((gaps.len(), sorted(seen)), (64, later));
 }
@@ -389,6 +413,12 @@ async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
     let (_fake, client, mailer) = start().await;
     let new = || NewSubscription::new("default");
     assert!(!mailer.create(new().keep(600 * SECOND)).await.unwrap());
+    let error = mailer.create(new().keep(90_000 * SECOND)).await.unwrap_err();
+    assert!(error.to_string().contains("set mailer -k default --keep 90000s"), "{error}");
+    mailer.set(|it| (it.keep, it.ack_timeout) = (600 * SECOND, SECOND)).await.unwrap();
+    assert!(!mailer.create(new()).await.unwrap());
+    let error = mailer.create(new().ack_timeout(2 * SECOND)).await.unwrap_err();
+    assert!(error.to_string().contains("--ack-timeout 2s"), "{error}");
     client.admin().create_keyspace(NewKeyspace::new("orders")).await.unwrap();
     for other in [new().prefix("other"), new().with_before(), NewSubscription::new("orders")] {
         assert_eq!(mailer.create(other).await.unwrap_err().kind(), ErrorKind::Conflict);

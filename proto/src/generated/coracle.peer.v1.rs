@@ -824,6 +824,22 @@ pub struct BackupRecord {
     /// recovery without these nodes, it is their own.
     #[prost(string, tag = "11")]
     pub superseded_by: ::prost::alloc::string::String,
+    /// Absent until an erasure has called for a base.
+    #[prost(message, optional, tag = "12")]
+    pub erasures: ::core::option::Option<ErasureBases>,
+}
+/// The bases that carry erasures into a backup without deltas. Times are in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasureBases {
+    /// When a base is due for the erasures that no complete one lists; 0 if there are none.
+    #[prost(uint64, tag = "1")]
+    pub due_ms: u64,
+    /// The same for those since the latest base began, which it may lack.
+    #[prost(uint64, tag = "2")]
+    pub next_due_ms: u64,
+    /// When the latest base began that an erasure waited for.
+    #[prost(uint64, tag = "3")]
+    pub began_ms: u64,
 }
 /// A successor.crb that a backup owes: that of its superseded_by, or else that of a recovery.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

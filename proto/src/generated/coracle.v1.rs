@@ -1143,7 +1143,8 @@ pub struct SubscriptionRecord {
     /// How long unacknowledged changes are kept, in milliseconds; at most seven days.
     #[prost(uint64, tag = "4")]
     pub keep_ms: u64,
-    /// Time for a member to acknowledge a change, in milliseconds.
+    /// Time for a member to acknowledge a change, in milliseconds. 0 means no limit. So does 30,000
+    /// without ack_timeout_chosen, because clients up to 0.6.0 store it by default.
     #[prost(uint64, tag = "5")]
     pub ack_timeout_ms: u64,
     /// Deliver replaced entries too.
@@ -1166,6 +1167,9 @@ pub struct SubscriptionRecord {
     /// attempts_max holds even if it is 10. A client up to 0.6.0 that changes the record drops this.
     #[prost(bool, tag = "11")]
     pub attempts_chosen: bool,
+    /// ack_timeout_ms holds even if it is 30,000. Such a client drops this too.
+    #[prost(bool, tag = "12")]
+    pub ack_timeout_chosen: bool,
 }
 /// One of a subscription's 64 partitions: the value of the key NAME/partitions/NN, from 00 to 63.
 /// Partition n holds the ring positions whose highest six bits are n. Write it only by if_version.
@@ -9932,6 +9936,10 @@ pub struct RecordErasureResponse {
     /// Nodes that did not answer, or are too old to forget.
     #[prost(uint64, repeated, tag = "2")]
     pub unreached_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// The time by which each backup of the keyspace's ring that is not continuous begins a base that
+    /// lists the erasure, in milliseconds since 1970; 0 if there is no such backup.
+    #[prost(uint64, tag = "3")]
+    pub bases_due_ms: u64,
 }
 /// See AccessService.ListErasures.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10815,7 +10823,7 @@ pub struct Backup {
     /// Whether the latest complete base is encrypted.
     #[prost(bool, tag = "9")]
     pub encrypted: bool,
-    /// The time after which the backup is late, unless another base completes; 0 without a schedule.
+    /// The time after which the backup is late, unless another base completes; 0 if none is due.
     #[prost(uint64, tag = "10")]
     pub late_after_ms: u64,
     /// Its deltas; absent unless it is continuous.

@@ -190,8 +190,8 @@ pub struct SubscriptionSettings {
     /// How long unacknowledged changes are kept (at first 24h; at most 7d)
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub keep: Option<Duration>,
-    /// Time for a member to acknowledge a change (at first 30s)
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    /// Time for a member to acknowledge a change, or forever (at first forever)
+    #[arg(long, value_name = "TIME", value_parser = parse_ack_timeout)]
     pub ack_timeout: Option<Duration>,
     /// Attempts before a change becomes a dead letter, or forever (at first forever)
     #[arg(long, value_name = "N", value_parser = parse_attempts)]
@@ -323,6 +323,13 @@ pub enum Queue {
         #[arg(long)]
         yes: bool,
     },
+}
+
+fn parse_ack_timeout(text: &str) -> Result<Duration, String> {
+    match text {
+        "forever" => Ok(Settings::NO_ACK_TIMEOUT),
+        _ => parse_duration(text),
+    }
 }
 
 fn parse_attempts(text: &str) -> Result<u32, String> {

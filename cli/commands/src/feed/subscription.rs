@@ -41,7 +41,8 @@ struct SubscriptionView {
 #[serde(rename_all = "camelCase")]
 struct SettingsView {
     keep_ms: u64,
-    ack_timeout_ms: u64,
+    /// `None` for no limit.
+    ack_timeout_ms: Option<u64>,
     /// `None` for no limit.
     attempts: Option<u32>,
     backoff_min_ms: u64,
@@ -129,7 +130,12 @@ async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Re
     let prefix = decode(&args.addressing, "--prefix", &args.prefix)?;
     let Settings { keep, ack_timeout, retries, .. } = args.settings.over(Settings::default());
     let mut new = NewSubscription::new(keyspace.as_str()).prefix(prefix.clone());
-    new = new.keep(keep).ack_timeout(ack_timeout).retries(retries);
+    new = new.retries(retries);
+    // An existing subscription keeps its position, and `check_same` compares its settings.
+    let is_missing = subscription.info().await.is_err();
+    if is_missing {
+        new = new.keep(keep).ack_timeout(ack_timeout);
+    }
     if args.with_before {
         new = new.with_before();
     }
@@ -137,8 +143,7 @@ async fn create(scope: &Scope, args: &CreateSubscription, output: &Output) -> Re
         new = new.with_snapshot();
     }
     if let Some(version) = args.after.map(Version) {
-        // An existing subscription keeps its position.
-        if subscription.info().await.is_err() {
+        if is_missing {
             check_readable(&scope.client, keyspace, &prefix, version, &what).await?;
         }
         new = new.after(version);
@@ -285,7 +290,8 @@ impl SettingsView {
         let Retries { attempts, backoff_min, backoff_max } = settings.retries;
         SettingsView {
             keep_ms: millis(settings.keep),
-            ack_timeout_ms: millis(settings.ack_timeout),
+            ack_timeout_ms: (settings.ack_timeout != Settings::NO_ACK_TIMEOUT)
+                .then(|| millis(settings.ack_timeout)),
             attempts: (attempts != Retries::FOREVER).then_some(attempts),
             backoff_min_ms: millis(backoff_min),
             backoff_max_ms: millis(backoff_max),
@@ -296,7 +302,10 @@ impl SettingsView {
     fn texts(&self) -> [(&'static str, String); 5] {
         [
             ("--keep", exact_duration(self.keep_ms)),
-            ("--ack-timeout", exact_duration(self.ack_timeout_ms)),
+            (
+                "--ack-timeout",
+                self.ack_timeout_ms.map_or_else(|| "forever".to_owned(), exact_duration),
+            ),
             ("--attempts", self.attempts_text()),
             ("--backoff-min", exact_duration(self.backoff_min_ms)),
             ("--backoff-max", exact_duration(self.backoff_max_ms)),

@@ -187,7 +187,7 @@ fn drain(partition: &mut Partition, now: Instant) -> usize {
     let mut counted = 0;
     while !partition.open.is_empty() {
         match offer(partition, now) {
-            Some((change, _)) => partition.settle(&id(&change), 0, true, now),
+            Some((change, _)) => assert!(partition.settle(&id(&change), 0, true, now)),
             None => {
                 assert!(partition.wants_count());
                 save(partition);

@@ -50,7 +50,7 @@ impl Runner {
 
     async fn redeliver_all(&self, record: &v1::SubscriptionRecord) -> Result<(), Error> {
         let queue = letters::queue(&self.keyspace, &self.name)
-            .visibility_timeout(Settings::of(record).ack_timeout)
+            .visibility_timeout(Settings::of(record).patience())
             .retries(Retries { attempts: Retries::FOREVER, ..Retries::default() });
         // A time in the future would find the letters that have failed again.
         let upto_ms = record.redeliver_upto_ms.min(self.keyspace.server_time_ms().unwrap_or(0));

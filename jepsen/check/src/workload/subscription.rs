@@ -132,6 +132,7 @@ async fn receive(
         match message {
             Message::Gap { after, oldest, .. } => {
                 record(calls, client, SubscriptionOp::Gap { after: after.0, oldest: oldest.0 });
+                member.acknowledge_gap();
             }
             Message::Change(delivery) => {
                 let (change, attempt) = (delivery.change(), delivery.attempt());

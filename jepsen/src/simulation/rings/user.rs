@@ -325,7 +325,10 @@ impl User {
         loop {
             let mut member = subscription(&self.client, self.ring).stream();
             while let Ok(Some(message)) = member.try_next().await {
-                let Message::Change(delivery) = message else { continue };
+                let Message::Change(delivery) = message else {
+                    member.acknowledge_gap();
+                    continue;
+                };
                 let value = delivery.change().entry.clone().map(|it| it.value).unwrap_or_default();
                 if fails(&value) {
                     delivery.fail()

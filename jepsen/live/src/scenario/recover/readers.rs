@@ -107,6 +107,7 @@ impl Consumer {
         task.spawn(async move {
             while let Some(message) = member.next().await {
                 shared.lock().add(message);
+                member.acknowledge_gap();
             }
         });
         Consumer { received, _task: task }

@@ -277,7 +277,10 @@ async fn use_features(users: &Keyspace, marks: &MarkedValues, side: usize) -> Re
     task.done().await?;
     let mut member = users.subscribe("index").stream();
     while let Some(message) = member.next().await {
-        let Message::Change(delivery) = message? else { continue };
+        let Message::Change(delivery) = message? else {
+            member.acknowledge_gap();
+            continue;
+        };
         let is_last = delivery.change().version == written;
         delivery.ack();
         if is_last {
