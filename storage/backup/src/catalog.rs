@@ -108,6 +108,19 @@ async fn examine(bucket: &dyn Bucket, base: BaseName) -> Result<Option<BaseName>
     Ok(exists.then_some(BaseName { complete, ..base }))
 }
 
+/// Returns whether a base lacks its manifest although it was complete once, as its sign of
+/// completion or a verification shows.
+pub async fn has_lost_manifest(bucket: &dyn Bucket, base: &BaseName) -> Result<bool, Error> {
+    // Both follow the manifest, so a base that completes meanwhile does not count.
+    let verified = verifications(bucket, vec![base.series.clone()]).await?;
+    let objects = bucket.list(&base.folder).await?.objects;
+    let has = |wanted: &str| objects.iter().any(|(name, _)| name == wanted);
+    let was_complete =
+        has(layout::SIGN_OF_COMPLETION) || verified.iter().any(|it| it.version == base.version);
+    // An empty folder is what a removal leaves.
+    Ok(was_complete && !objects.is_empty() && !has(layout::MANIFEST))
+}
+
 /// Returns whether a series has a base, complete or not.
 pub(crate) async fn has_bases(bucket: &dyn Bucket, series: String) -> Result<bool, Error> {
     // Old bases go first, so a remaining one is likely among the newest.

@@ -11,6 +11,10 @@ use crate::catalog::COUNTER_BITS;
 /// The manifest's name within a base's folder.
 pub const MANIFEST: &str = "manifest.crb";
 
+/// The name, within a base's folder, of the empty object that follows the manifest. It tells a base
+/// that has lost its manifest from one that never had any.
+pub const SIGN_OF_COMPLETION: &str = "complete";
+
 /// Digits of a version in a name. Padding makes names sort by version.
 const VERSION_DIGITS: usize = 20;
 
@@ -35,6 +39,11 @@ pub fn base(series: &str, version: u64) -> String {
 /// Returns the name of the manifest in a base's folder.
 pub fn manifest(folder: &str) -> String {
     format!("{folder}/{MANIFEST}")
+}
+
+/// Returns the name of the [`SIGN_OF_COMPLETION`] in a base's folder.
+pub fn sign_of_completion(folder: &str) -> String {
+    format!("{folder}/{SIGN_OF_COMPLETION}")
 }
 
 /// Returns the name of a shard's `n`th data file in a base's folder.
@@ -183,6 +192,7 @@ mod tests {
         assert_eq!(begun_ms(&series), Some(1_798_248_600_000));
         assert_eq!(base("s", 42), "s/base/00000000000000000042");
         assert_eq!(manifest("f"), "f/manifest.crb");
+        assert_eq!(sign_of_completion("f"), "f/complete");
         assert_eq!(data_file("f", 7, 0xab, 3), "f/7-00000000000000ab-000003.crb");
         assert_eq!(file_list("f", 7, 0xab), "f/7-00000000000000ab-list.crb");
         assert_eq!(verified("s", 9, 42), "s/verified/9-00000000000000000042");

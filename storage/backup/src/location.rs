@@ -195,7 +195,7 @@ impl Location {
         }
         warnings.extend(match self.markers.of(&base.series) {
             _ if self.is_stale(base) => Some(BaseWarning::Stale),
-            Some(Ok(Successor { cluster_id, recovery: None })) => {
+            Some(Ok(Successor { cluster_id, recovery: None, .. })) => {
                 Some(BaseWarning::TakenOver(cluster_id))
             }
             Some(Ok(Successor { recovery: Some(recovery), .. })) if is_latest => {

@@ -27,6 +27,10 @@ pub struct Successor {
     /// The recovery that ended the series; `None` if another cluster took over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// Whether an operator has said that the writer is to retire, even if it shows no sign of life.
+    /// Otherwise only a recovery's marker retires a cluster whose backup is not continuous.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
 }
 
 /// A recovery, as the series that it ended sees it.
@@ -50,7 +54,7 @@ pub struct Recovery {
 impl Successor {
     /// Creates the marker of a standby or a restored cluster that takes over.
     pub fn standby(cluster_id: &str) -> Successor {
-        Successor { cluster_id: cluster_id.to_owned(), recovery: None }
+        Successor { cluster_id: cluster_id.to_owned(), recovery: None, confirmed: false }
     }
 
     /// Reads the marker of `series`, and those of the series to which recoveries lead from it.
@@ -127,13 +131,18 @@ mod tests {
         let [first, second] = [0, 1_000].map(|ms| layout::series(ms, "c"));
         let (series, lost) = (second.clone(), vec![2]);
         let recovery = Some(Recovery { series, kept_upto: 5, lost_before: 9, lost });
-        let markers = [Successor { cluster_id: "c".to_owned(), recovery }, Successor::standby("w")];
+        let markers = [
+            Successor { recovery, ..Successor::standby("c") },
+            Successor { confirmed: true, ..Successor::standby("w") },
+        ];
         markers[0].put(&*bucket, &first, &keys, [1; 32]).await.unwrap();
         markers[1].put(&*bucket, &second, &keys, [1; 32]).await.unwrap();
         assert_eq!(Successor::read_all(&*bucket, &first, &keys).await.unwrap(), markers);
         let recovery =
             r#"{"series":"19700101T000001Z-c","kept_upto":"5","lost_before":"9","lost":[2]}"#;
-        let json = format!(r#"[{{"cluster_id":"c","recovery":{recovery}}},{{"cluster_id":"w"}}]"#);
+        let json = format!(
+            r#"[{{"cluster_id":"c","recovery":{recovery}}},{{"cluster_id":"w","confirmed":true}}]"#
+        );
         assert_eq!(serde_json::to_string(&markers).unwrap(), json);
     }
 

@@ -29,7 +29,7 @@ pub(super) async fn read_primary(
     crate::rings::check_standby(manifest.ring.is_some())?;
     let markers = Successor::read_all(&*source.bucket, &source.name.series, &source.keys).await;
     let markers = markers.map_err(|error| source::failure("look for a successor", &error))?;
-    if let Some(Successor { cluster_id, recovery: None }) = markers.last() {
+    if let Some(Successor { cluster_id, recovery: None, .. }) = markers.last() {
         let what = format!(
             "cluster {cluster_id} has taken over from cluster {}, which wrote the newest base \
              at {}",

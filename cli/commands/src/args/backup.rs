@@ -144,10 +144,10 @@ pub struct CreateBackup {
     /// Leave out no keyspace (default for a new backup)
     #[arg(long, conflicts_with = "without")]
     pub all_keyspaces: bool,
-    /// Begin even if another cluster still writes to this backup; restores then take the new series
+    /// Begin even if another cluster has its backup at this URL; restores then take the new series
     #[arg(long)]
     pub accept_alive: bool,
-    /// Begin without backup.keys although the nodes encrypt their data, as for a bucket that encrypts
+    /// Write without backup.keys although the nodes encrypt their data, or the backup was encrypted
     #[arg(long)]
     pub accept_plain: bool,
     /// Return as soon as the base has started

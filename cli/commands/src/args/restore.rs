@@ -70,7 +70,7 @@ pub struct RestoreArgs {
     /// Restore a ring although this machine, or the ring here, is outside its regions
     #[arg(long)]
     pub accept_abroad: bool,
-    /// Restore although the cluster that this one continues still writes to the backup, and retire it
+    /// Retire the cluster that this one continues without asking, even if it is alive
     #[arg(long)]
     pub accept_alive: bool,
     /// Do not retire the cluster that this one continues. If it runs, both accept writes

@@ -72,6 +72,9 @@ pub struct PromoteArgs {
     /// Fail over even if the primary still writes to the backup, and retire it
     #[arg(long, conflicts_with = "from")]
     pub accept_alive: bool,
+    /// Start the backup without backup.keys although the nodes encrypt their data
+    #[arg(long, conflicts_with = "no_backup")]
+    pub accept_plain: bool,
     /// Accept that this keyspace loses its keys; can be repeated
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub without: Vec<String>,

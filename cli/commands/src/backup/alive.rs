@@ -63,9 +63,9 @@ impl Watch {
         Ok(Watch { url: bucket.url().to_string(), watched, began: Instant::now() })
     }
 
-    /// Returns the folder of the first series that it watches, if there is one.
-    pub(crate) fn series(&self) -> Option<&str> {
-        self.watched.first().map(|it| it.series.folder())
+    /// Returns the folder of the first series that it watches, and where its deltas end.
+    pub(crate) fn series(&self) -> Option<(&str, u64)> {
+        self.watched.first().map(|it| (it.series.folder(), it.newest.to))
     }
 
     /// Lengthens the look so that it relies on no clock, and sees a cluster with a backlog too.
@@ -121,7 +121,10 @@ pub(crate) async fn check_silent(
     Watch::begin(backup, only).await?.check(next, output).await
 }
 
-async fn answer<T>(listing: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+/// Waits for a listing. The error says why the bucket does not tell.
+pub(crate) async fn answer<T>(
+    listing: impl Future<Output = Result<T, Error>>,
+) -> Result<T, String> {
     let listed = timeout(LIST_TIMEOUT, listing).await;
     let listed = listed.map_err(|_| format!("no answer within {} s", LIST_TIMEOUT.as_secs()))?;
     listed.map_err(|error| error.to_string())

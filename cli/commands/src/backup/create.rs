@@ -1,7 +1,9 @@
 //! Implements `coracle backup create` and `coracle backup now`: records the backup, and waits for
 //! the base that this starts.
 
-use coracle_backup::{BucketUrl, Keys};
+use coracle_backup::successor::Successor;
+use coracle_backup::{Bucket, BucketUrl, Error, Keys, catalog};
+use coracle_client::Client;
 use coracle_client::admin::{Backup, BackupSettings, Job, RingInfo};
 use coracle_proto::layout::DEFAULT_RING;
 use serde::Serialize;
@@ -13,6 +15,7 @@ use crate::args::{CreateBackup, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
 use crate::quote::{printable, shell_word};
+use crate::retries::call;
 use crate::rings;
 
 use super::alive;
@@ -50,7 +53,7 @@ pub(super) async fn run(
     }
     let begins_series = before.as_ref().is_none_or(|it| settings.continuous && !it.continuous);
     if begins_series && !args.accept_alive {
-        check_unused(&settings, output).await?;
+        check_unused(&client, &settings, output).await?;
     }
     let backup = backups.create(&settings).await.map_err(|error| {
         let failure = Failure::change(format!("create backup {name:?}"), &error);
@@ -90,17 +93,40 @@ pub(super) async fn run(
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))
 }
 
-/// Refuses to begin a series beside one that a cluster still writes, since restores would take the
-/// new one. Only the nodes need access to the bucket, so this passes if the command has none. It
-/// never asks for the machine's instance identity.
-async fn check_unused(settings: &BackupSettings, output: &Output) -> Result<(), Failure> {
+/// Refuses to begin a series beside one that another cluster may still write, since restores would
+/// take the new one. Only the nodes need access to the bucket, so this passes if the command has
+/// none. It never asks for the machine's instance identity.
+async fn check_unused(
+    client: &Client,
+    settings: &BackupSettings,
+    output: &Output,
+) -> Result<(), Failure> {
     let url =
         BucketUrl::parse(&format!("{}/{}", settings.url.trim_end_matches('/'), settings.name));
     let Some(url) = url.ok().filter(crate::world::has_credentials) else { return Ok(()) };
     let Ok(bucket) = crate::world::open_bucket(&url) else { return Ok(()) };
     let next = "give this cluster's backup another --to or another name; if it replaces that \
                 cluster, stop that one first, or pass --accept-alive";
-    alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))
+    alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))?;
+    let Ok(Some(writer)) = alive::answer(last_writer(&*bucket)).await else { return Ok(()) };
+    let diagnosis = client.admin().diagnosis();
+    let map = call(|| diagnosis.map_with_wire()).await;
+    let (_, map) = map.map_err(|error| Failure::call("read the shard map", &error))?;
+    if writer == map.cluster_id || writer == map.continues {
+        return Ok(());
+    }
+    let what = format!("{url} is the backup of another cluster, {writer}");
+    Err(Failure::new(Exit::Precondition, printable(&what)).next(
+        "give this cluster's backup another --to or another name; if that cluster is out of use, \
+         pass --accept-alive",
+    ))
+}
+
+/// Returns the cluster whose series with a base is the newest, unless a marker has ended that.
+async fn last_writer(bucket: &dyn Bucket) -> Result<Option<String>, Error> {
+    let last = catalog::list(bucket).await?.into_iter().max_by(|a, b| a.series.cmp(&b.series));
+    let Some(last) = last else { return Ok(None) };
+    Ok((!Successor::exists(bucket, &last.series).await?).then_some(last.cluster_id))
 }
 
 /// Applies the flags to the settings of the existing backup, or else to those of a single base.

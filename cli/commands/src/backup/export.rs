@@ -72,6 +72,7 @@ pub(super) async fn run(
     let moment = Moment::of(&backup, &name, base).select(args.source.wanted()).await;
     let moment = moment.map_err(|error| failure("read the deltas", &error))?;
     moment::check(&moment, &args.source, output)?;
+    source::check_none_lost(&backup, (&name, moment.version()), &args.source).await?;
     if let Some(ring) = &moment.manifest().ring {
         Abroad::new(args.accept_abroad, global).check_command(&ring.name, &ring.regions, output)?;
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_backup::base::Base;
-use coracle_backup::catalog::BaseName;
+use coracle_backup::catalog::{self, BaseName};
 use coracle_backup::erasures::{Erasures, version_ms};
 use coracle_backup::location::{BaseWarning, Location};
 use coracle_backup::{Bucket, BucketUrl, Error, Key, Keys, layout};
@@ -192,6 +192,39 @@ pub fn accept(
         |error| past_damage(location, failure("open the base", &error), name.version, args);
     let base = opened.map_err(failed)?;
     check_current(location, &base, args).map(|()| base)
+}
+
+/// Refuses the state at `reached`, from the base `chosen`, if `args` mean a later base that has lost
+/// its manifest. One that runs or has failed does not count.
+pub async fn check_none_lost(
+    location: &Location,
+    (chosen, reached): (&BaseName, u64),
+    args: &SourceArgs,
+) -> Result<(), Failure> {
+    let wanted = args.wanted().version().unwrap_or(u64::MAX);
+    let is_meant = |it: &&BaseName| {
+        args.base.is_none()
+            && !it.complete
+            && (reached < it.version && it.version <= wanted)
+            && !location.is_stale(it)
+    };
+    for name in location.bases.iter().rev().filter(is_meant) {
+        let is_lost = catalog::has_lost_manifest(&*location.bucket, name).await;
+        if is_lost.map_err(|error| failure("list the backup", &error))? {
+            let what = format!(
+                "the base of {} was complete, but {} is missing",
+                timestamp(name.time_ms()),
+                location.bucket.url().object(&layout::manifest(&name.folder))
+            );
+            return Err(Failure::new(Exit::Unhealthy, printable(&what)).next(format!(
+                "put back a good copy of the object, or accept the state of {} with --base {} --at \
+                 latest",
+                timestamp(version_ms(reached)),
+                chosen.version
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a base that was selected by its time and has a [rival](Location::rival).

@@ -215,6 +215,29 @@ async fn export_of_a_damaged_base_leaves_no_file() {
 }
 
 #[tokio::test]
+async fn a_base_without_a_manifest_is_skipped_unless_it_was_complete() {
+    for is_verified in [false, true] {
+        let backup = Fixture::new(&[1, 2]);
+        if is_verified {
+            backup.run("verify @main").await.unwrap();
+        }
+        fs::remove_file(backup.object(&layout::manifest(&folder(2)))).unwrap();
+        if !is_verified {
+            assert_eq!(backup.export("--prefix a").await, "a/1\tday1\n", "it may be running");
+            backup.put(&layout::sign_of_completion(&folder(2)), b"");
+        }
+        for line in ["export @main -k users @out.tsv", "verify @main"] {
+            let failure = backup.run(line).await.unwrap_err();
+            assert!(failure.exit == Exit::Unhealthy && failure.what.contains("was complete"));
+        }
+        backup.export(&format!("--base {} --at latest", version(1))).await;
+        backup.export(&format!("--at {}", version(1))).await;
+        backup.add_delta(2).await;
+        assert!(backup.export("").await.contains("day2"), "the deltas replace it");
+    }
+}
+
+#[tokio::test]
 async fn verify_records_only_a_success() {
     let backup = Fixture::new(&[1, 2]);
     let records = backup.object(&layout::verifications(&layout::series(START_MS, CLUSTER)));
@@ -321,7 +344,7 @@ async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     let series = layout::series(START_MS + 3 * DAY_MS, CLUSTER);
     let (kept_upto, lost_before) = (version(2), version(3) + 1);
     let recovery = Some(Recovery { series: series.clone(), kept_upto, lost_before, lost: vec![2] });
-    backup.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery }).await;
+    backup.supersede(Successor { recovery, ..Successor::standby(CLUSTER) }).await;
     // The last delta and base are from lost nodes.
     for day in [2, 3, 4] {
         backup.add_delta(day).await;

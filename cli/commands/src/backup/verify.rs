@@ -51,6 +51,10 @@ struct Checked {
 pub(super) async fn run(args: &SourceArgs, all: bool, output: &Output) -> Result<(), Failure> {
     let location = source::locate(&args.location).await?;
     let names = select(&location, args, all, output)?;
+    // --all is the way to find the intact bases, so it goes on.
+    if let (false, [name]) = (all, &names[..]) {
+        source::check_none_lost(&location, (name, name.version), args).await?;
+    }
     let mut bases = Vec::new();
     for name in &names {
         let checked = check(&location, name, output).await;

@@ -352,6 +352,7 @@ async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors
 async fn the_plan_says_if_the_remaining_nodes_were_replaced() {
     let recovery = |lost| Successor {
         cluster_id: CLUSTER.to_owned(),
+        confirmed: false,
         recovery: Some(Recovery {
             lost: vec![lost],
             lost_before: version(2),

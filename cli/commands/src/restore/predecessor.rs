@@ -1,8 +1,9 @@
-//! Retires the cluster that a restored one continues, by a marker in its continuous backup. Its
-//! nodes would otherwise serve old data if they returned.
+//! Retires the cluster that a restored one continues, by a marker in its backup. Its nodes
+//! would otherwise serve old data if they returned.
 //!
 //! A drill may reach the bucket of a living cluster. So the backup is watched from before the first
-//! change until just before the keyspaces open, and any new delta fails the restore.
+//! change until just before the keyspaces open, and any new delta fails the restore. A backup that
+//! ends with a base shows no such sign of life, so its marker needs the operator's word.
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use crate::backup::alive::Watch;
 use crate::backup::source;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
+use crate::prompt;
 use crate::quote::printable;
 use crate::retries::{call, fetch};
 
@@ -38,11 +40,13 @@ pub(super) struct Predecessor {
     series: String,
     /// `None` if the operator accepts that it is alive.
     watch: Option<Watch>,
+    /// See [`Successor::confirmed`].
+    confirmed: bool,
 }
 
 impl Predecessor {
-    /// Returns the cluster that this one continues, if the plan replaces it and the backup has its
-    /// deltas but no marker. Fails if it is alive, or if the bucket would not take the marker.
+    /// Returns the cluster that this one continues, if the plan replaces it and its last series has
+    /// no marker. Fails if it is alive or may be, or if the bucket would not take the marker.
     pub(super) async fn find(
         client: &Client,
         plan: &Plan,
@@ -61,7 +65,14 @@ impl Predecessor {
         let (bucket, keys) = (backup.bucket.clone(), backup.keys.clone());
         let watch = Watch::begin((&bucket, &keys), Some(&map.continues)).await;
         let watch = watch.map_err(|why| unknown(&why))?;
-        let Some(series) = watch.series().map(str::to_owned) else { return Ok(None) };
+        let bases = backup.bases.iter().filter(|it| it.cluster_id == map.continues);
+        let last_base = bases.map(|it| (it.series.as_str(), it.version)).max();
+        let Some((series, _)) = last_base.max(watch.series()) else { return Ok(None) };
+        if backup.markers.of(series).is_some() {
+            return Ok(None);
+        }
+        // Older deltas prove nothing: the backup may have stopped being continuous.
+        let (series, ends_with_base) = (series.to_owned(), last_base > watch.series());
         if !options.accept_alive {
             watch.check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
         }
@@ -73,17 +84,21 @@ impl Predecessor {
         // The command need not have that right, and a leftover is harmless.
         let _ = bucket.delete(&probe).await;
         put.map_err(|error| unmarked(&error))?;
+        if ends_with_base && !options.accept_alive {
+            confirm(&map.continues, output).await?;
+        }
         let watch = (!options.accept_alive).then_some(watch);
-        Ok(Some(Predecessor { bucket, keys, series, watch }))
+        let confirmed = ends_with_base || options.accept_alive;
+        Ok(Some(Predecessor { bucket, keys, series, watch, confirmed }))
     }
 
     /// Puts the marker of the cluster with the id `own`, unless the other has shown a sign of life.
     pub(super) async fn retire(self, own: &str, output: &Output) -> Result<(), Failure> {
-        let Predecessor { bucket, keys, series, watch } = self;
+        let Predecessor { bucket, keys, series, watch, confirmed } = self;
         if let Some(watch) = watch {
             watch.in_full().check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
         }
-        let marker = Successor::standby(own);
+        let marker = Successor { confirmed, ..Successor::standby(own) };
         let put = || async {
             if Successor::exists(&*bucket, &series).await? {
                 return Ok(());
@@ -92,11 +107,23 @@ impl Predecessor {
         };
         fetch(put).await.map_err(|error| unmarked(&error))?;
         output.note(
-            "the bucket has successor.crb: old nodes that return retire if their backup is still \
-             continuous and they reach it; otherwise keep them off",
+            "the bucket has successor.crb: old nodes that return retire if they reach it; \
+             otherwise keep them off",
         );
         Ok(())
     }
+}
+
+/// Asks before a cluster is retired of which nothing shows whether it is alive.
+async fn confirm(cluster_id: &str, output: &Output) -> Result<(), Failure> {
+    let what = format!(
+        "this retires cluster {cluster_id}, which may still be serving: its backup ends with a \
+         base, and so shows no sign of life"
+    );
+    let next = "if that cluster is lost, pass --accept-alive. For a drill or a copy, pass \
+                --without-marker, and give no application this cluster's addresses";
+    let mismatch = "nothing was changed: that is not the cluster's id";
+    prompt::confirm_name(cluster_id, &printable(&what), next, mismatch, output).await
 }
 
 fn unknown(why: &str) -> Failure {

@@ -94,7 +94,7 @@ pub(super) async fn prepare(
             plan
         }
         None => {
-            let mut plan = choose(backup, options, output).await?;
+            let mut plan = choose(backup, &admin.cached_map().cluster_id, options, output).await?;
             plan.ring.check(&rings, output)?;
             let recorded = control.begin(&plan.request(true), &plan.ring).await?;
             if recorded.is_none() {
@@ -381,14 +381,21 @@ async fn is_unlisted(plan: &Plan, name: &str) -> bool {
     listing.is_ok_and(|listing| listing.objects.iter().all(|(object, _)| object != last))
 }
 
-/// Plans a new restore of the moment that the options name.
-async fn choose(backup: &Location, options: &Options, output: &Output) -> Result<Plan, Failure> {
+/// Plans a new restore, into the cluster with the id `own`, of the moment that the options name.
+async fn choose(
+    backup: &Location,
+    own: &str,
+    options: &Options,
+    output: &Output,
+) -> Result<Plan, Failure> {
     let name = source::choose(backup, &options.source, output)?;
+    check_own(backup, &name, own, &options.source)?;
     let base = source::accept(backup, &name, fetch(|| backup.base(&name)).await, &options.source)?;
     let base = Moment::of(backup, &name, base);
     let moment = fetch(|| base.select(options.source.wanted())).await;
     let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
     moment::check(&moment, &options.source, output)?;
+    source::check_none_lost(backup, (&name, moment.version()), &options.source).await?;
     if let Some(name) = &options.keyspace {
         moment::check_not_deleted(&moment, backup, name).await?;
     }
@@ -396,6 +403,29 @@ async fn choose(backup: &Location, options: &Options, output: &Output) -> Result
         check_has_records(&moment, options, backup)?;
     }
     Plan::new(options.clone(), moment)
+}
+
+/// Refuses another cluster's base that was selected only because it is newer than one of `own`.
+fn check_own(
+    backup: &Location,
+    chosen: &BaseName,
+    own: &str,
+    args: &SourceArgs,
+) -> Result<(), Failure> {
+    let hidden = backup.usable().rfind(|it| it.cluster_id == own && it.version < chosen.version);
+    let Some(hidden) = hidden.filter(|_| args.base.is_none() && chosen.cluster_id != own) else {
+        return Ok(());
+    };
+    let what = format!(
+        "cluster {} has written to this cluster's backup, and its base is newer: nothing was restored",
+        chosen.cluster_id
+    );
+    let at = if args.at.is_none() { " --at latest" } else { "" };
+    Err(Failure::new(Exit::Precondition, printable(&what)).next(format!(
+        "for this cluster's data, add --base {}{at}; for the other's, --base {}{at}. Give each \
+         cluster's backup its own URL",
+        hidden.version, chosen.version
+    )))
 }
 
 /// Refuses an empty base that hides an older one: a new cluster may have been backed up before its

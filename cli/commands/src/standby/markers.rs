@@ -48,7 +48,7 @@ impl Markers {
     /// Adds the markers that begin in `series`, as the standby with the id `own` sees them.
     fn add(&mut self, series: &str, markers: Vec<Successor>, own: &str) {
         (self.series, self.is_own) = (series.to_owned(), false);
-        for Successor { cluster_id, recovery } in markers {
+        for Successor { cluster_id, recovery, .. } in markers {
             match recovery {
                 Some(it) => {
                     let lossy = (it.kept_upto < it.lost_before).then_some(it.kept_upto);
@@ -248,7 +248,7 @@ mod tests {
     async fn recover(origin: &Origin, number: u64, kept_upto: u64, lost_before: u64) {
         let recovery =
             Some(Recovery { series: series(number + 1), kept_upto, lost_before, lost: vec![2] });
-        let marker = Successor { cluster_id: "east".to_owned(), recovery };
+        let marker = Successor { recovery, ..Successor::standby("east") };
         marker.put(&*origin.bucket, &series(number), &origin.keys, [0; 32]).await.unwrap();
     }
 

@@ -8,6 +8,7 @@ use coracle_client::admin::BackupSettings;
 use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 
+use crate::admin::cluster_state::ClusterState;
 use crate::args::PromoteArgs;
 use crate::backup::source::parse_url;
 use crate::failure::Failure;
@@ -28,6 +29,8 @@ pub(super) struct OwnBackup {
     pub(super) settings: BackupSettings,
     /// Whether the old primary's backup is encrypted.
     pub(super) is_encrypted: bool,
+    /// Whether nodes that encrypt their data may continue a plain backup.
+    accepts_plain: bool,
 }
 
 impl OwnBackup {
@@ -41,7 +44,8 @@ impl OwnBackup {
         let mut settings = BackupSettings::new(name, "");
         settings.every = Some(EVERY_DEFAULT);
         let is_encrypted = FollowerPosition::of(&record_of(standby))?.is_encrypted;
-        Ok(OwnBackup { to: args.to.as_deref().map(parse_url).transpose()?, settings, is_encrypted })
+        let to = args.to.as_deref().map(parse_url).transpose()?;
+        Ok(OwnBackup { to, settings, is_encrypted, accepts_plain: args.accept_plain })
     }
 
     /// Refuses a backup that the nodes cannot write, or only in plain text. Returns false if a node
@@ -49,7 +53,8 @@ impl OwnBackup {
     pub(super) async fn check(&self, client: &Client) -> Result<bool, Stop> {
         let Some(to) = &self.to else { return Ok(true) };
         let (name, url) = (self.settings.name.clone(), to.to_string());
-        let step = v1::CheckBackupStep { name, url, encrypted: self.is_encrypted };
+        let encrypted = self.is_encrypted || (!self.accepts_plain && encrypts_data(client).await?);
+        let step = v1::CheckBackupStep { name, url, encrypted };
         check(client, "back up the new primary", Step::CheckBackup(step)).await
     }
 
@@ -78,8 +83,7 @@ impl OwnBackup {
         self.check(client).await.map_err(failed)?;
         let mut settings = self.settings;
         (settings.url, settings.continuous) = (to.to_string(), true);
-        // The data is in a plain backup already, and the promotion must not end without one.
-        settings.accept_plain = !self.is_encrypted;
+        settings.accept_plain = self.accepts_plain && !self.is_encrypted;
         // The standby lacks what the old backup left out, and a cluster refuses an unknown name.
         settings.without.retain(|name| promoted.keyspaces.iter().any(|it| it.name == *name));
         let created = call("start the backup", || backups.create(&settings)).await;
@@ -90,4 +94,10 @@ impl OwnBackup {
         )));
         Ok(())
     }
+}
+
+/// Returns whether any node that responds encrypts its data directory.
+async fn encrypts_data(client: &Client) -> Result<bool, Failure> {
+    let nodes = ClusterState::fetch(client).await?.snapshot.nodes;
+    Ok(nodes.values().any(|it| !it.storage_key_id.is_empty()))
 }

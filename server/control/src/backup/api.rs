@@ -50,17 +50,26 @@ impl BackupControl {
         let may_be_plain = accepts_plain || existing.is_some_and(|entry| !entry.encrypted);
         let mut created_ms =
             self.check_bucket_on_nodes(&valid, request, created_ms, may_be_plain).await?;
+        if let Some(entry) = existing.filter(|_| !accepts_plain) {
+            self.check_key(entry).map_err(|why| Fault::new(Reason::Conflict, why))?;
+        }
         if kept.is_none() {
             created_ms = self.next_series_ms(ring, &valid.url.to_string(), created_ms).await?;
         }
         let id = self.records.next_operation_id().await?;
         let (creation, now_ms) =
             (Creation { valid: &valid, request, created_ms }, self.records.now_ms());
+        let has_key = !self.uploader.keys().is_empty();
         let created = self.change_backups(|backups| {
             let is_new = !backups.entries.contains_key(&valid.settings.name);
             let created = jobs::create(backups, &creation, id, now_ms);
             if is_new {
                 series::inherit_marker(backups, &valid.settings.name, &losses);
+            }
+            let entry = backups.entries.get_mut(&valid.settings.name).filter(|_| created.is_ok());
+            // Even a first base must not become plain if the nodes restart without their key.
+            if let Some(entry) = entry.filter(|_| is_new || !has_key) {
+                entry.encrypted = has_key;
             }
             created
         });

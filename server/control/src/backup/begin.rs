@@ -73,9 +73,14 @@ impl BackupControl {
         if let Err(failure) = self.recheck_if_in_doubt(entry).await {
             return Ok(Err(failure));
         }
+        if let Err(why) = self.check_key(entry) {
+            return Ok(Err(Failure::new(why)));
+        }
         if let Err(why) = self.check_series(entry).await {
             return Ok(Err(Failure::new(why)));
         }
+        // Before a standby or a restored cluster can exist.
+        self.record_has_backup().await?;
         let after_loss = self.cached_loss(entry)?.lost_before;
         let mut from = entry.chain.base_needed.max(entry.last_version + 1).max(after_loss);
         if entry.settings.continuous && entry.chain.cursor == 0 {
@@ -112,8 +117,6 @@ impl BackupControl {
         if let Err(failure) = self.put_sign_of_mount(entry).await {
             return Ok(Err(failure));
         }
-        // Before a standby can exist. The nodes get the map with the holds.
-        self.record_has_deltas().await?;
         self.renew_holds_on_nodes(entry).await?;
         let fixing = self.started_data_plane()?.fix_version(self.ring_id(entry)?, Vec::new(), from);
         let version = match fixing.await {

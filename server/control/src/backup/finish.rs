@@ -22,6 +22,7 @@ use super::attempt::{BLOCKED_MAX, base_folder, key_name};
 use super::jobs::{self, Failure, same_backup};
 use super::record::{Backups, Entry};
 use super::ring;
+use super::rival::LOOK_WAIT;
 use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
 use crate::records::Records;
@@ -133,7 +134,15 @@ impl BackupControl {
             let _ = sender.send(manifest.check(&sealed_in).map(seal));
         }));
         match receiver.await.map_err(|_| Fault::new(Reason::Draining, "the node stops"))? {
-            Ok(sealed) => Ok(self.put_manifest(entry, &folder, &lists, sealed).await),
+            Ok(sealed) => {
+                let put = self.put_manifest(entry, &folder, &lists, sealed).await;
+                if let (Ok(()), Ok(bucket)) = (&put, self.open_bucket(entry)) {
+                    // The base is restorable without it, and a former controller may have put it.
+                    let sign = layout::sign_of_completion(&folder);
+                    let _ = timeout(LOOK_WAIT, bucket.put(&sign, Bytes::new())).await;
+                }
+                Ok(put)
+            }
             Err(why) => Ok(Err(format!("the manifest would be invalid: {why}"))),
         }
     }

@@ -23,8 +23,9 @@ impl BackupControl {
         jobs::admit(&backups, &valid.settings, 0)?;
         // The check of the bucket requires the same key on the other nodes.
         if encrypted && self.uploader.keys().is_empty() {
-            let message = "the primary's backup is encrypted, but the standby's nodes have no key, \
-                           and would write in plain text: restart them with backup.keys";
+            let message = "the primary's backup is encrypted, or the standby's data is, but its \
+                           nodes have no key, and would write in plain text: restart them with \
+                           backup.keys, or if the primary's backup is plain, pass --accept-plain";
             return Err(Fault::new(Reason::Conflict, message));
         }
         self.check_bucket_on_nodes(&valid, 0, self.records.now_ms(), !encrypted).await.map(drop)

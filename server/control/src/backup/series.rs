@@ -147,7 +147,7 @@ pub(super) fn successor(
     let (series, kept_upto, lost_before) =
         (entry.series(cluster_id), due.kept_upto, due.lost_before);
     let recovery = Some(Recovery { series, kept_upto, lost_before, lost });
-    Successor { cluster_id: cluster_id.to_owned(), recovery }
+    Successor { recovery, ..Successor::standby(cluster_id) }
 }
 
 /// Returns the series that need a marker: the recorded ones, and the `listed` ones between them and
@@ -184,8 +184,9 @@ pub(super) fn judge(marker: &Successor, entry: &Entry, losses: &v1::Losses) -> V
     let due = entry.marker.as_ref();
     let Some(recovery) = &marker.recovery else {
         // In any other series, the promotion may have been a drill.
-        let is_followed = entry.settings.continuous && due.is_none_or(|it| !it.series.is_empty());
-        return if is_followed { Verdict::Superseded } else { Verdict::Harmless };
+        let is_meant = (entry.settings.continuous || marker.confirmed)
+            && due.is_none_or(|it| !it.series.is_empty());
+        return if is_meant { Verdict::Superseded } else { Verdict::Harmless };
     };
     let has_all = |all: &[u64], some: &[u64]| some.iter().all(|node| all.contains(node));
     let own_lost_before = losses.lost_before.max(due.map_or(0, |it| it.lost_before));

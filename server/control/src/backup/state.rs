@@ -159,11 +159,12 @@ impl BackupControl {
     /// Refuses to write in plain text to a backup that is encrypted.
     pub(super) fn check_key(&self, entry: &Entry) -> Result<(), String> {
         if entry.encrypted && self.uploader.keys().is_empty() {
-            return Err(
-                "the backup is encrypted, but the controller has no key: give backup.keys \
-                        the same first key on every node"
-                    .to_owned(),
-            );
+            return Err(format!(
+                "the backup is encrypted, but the controller has no key: give backup.keys the same \
+                 first key on every node, or to go on in plain text: coracle backup create {} \
+                 --accept-plain",
+                entry.settings.name
+            ));
         }
         Ok(())
     }

@@ -28,6 +28,8 @@ use super::state::BackupControl;
 pub(crate) const MARKER_WAIT: Duration = Duration::from_secs(3);
 /// Pause before a backup is searched again while another's bucket hangs.
 const REPEAT_PAUSE: Duration = Duration::from_secs(2);
+/// Time for one search in a backup that is not continuous. Beyond it, that waits for the next one.
+const RARE_WAIT: Duration = Duration::from_secs(10);
 /// Time after its backup's end for which a marker stays due. Beyond it, the bucket counts as gone.
 const OWED_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
@@ -45,22 +47,33 @@ enum Found {
 }
 
 impl BackupControl {
-    /// Returns the cluster that a marker in any continuous backup names, or that another backup's
-    /// work has met. Without a continuous backup it reads nothing.
-    pub(crate) async fn find_successor(&self, backups: &Backups) -> Result<Option<String>, Fault> {
+    /// Returns the cluster that a marker names, or that a backup's work has met. It reads only the
+    /// continuous backups, unless `in_all`. The failures of the others are no error, since their
+    /// nodes need not be able to list the bucket.
+    pub(crate) async fn find_successor(
+        &self,
+        backups: &Backups,
+        in_all: bool,
+    ) -> Result<Option<String>, Fault> {
         let met = self.met_successor.lock().clone();
         if met.is_some() {
             return Ok(met);
         }
         let watched: Vec<&Entry> =
-            backups.entries.values().filter(|it| it.settings.continuous).collect();
+            backups.entries.values().filter(|it| in_all || it.settings.continuous).collect();
         let search = |at: usize, is_repeat: bool| {
             let entry = watched[at];
             async move {
                 if is_repeat {
                     sleep(REPEAT_PAUSE).await;
                 }
-                (at, is_repeat, self.search(entry).await)
+                if entry.settings.continuous {
+                    return (at, is_repeat, self.search(entry).await);
+                }
+                match timeout(RARE_WAIT, self.search(entry)).await {
+                    Ok(found @ Ok(Found::Successor(_))) => (at, is_repeat, found),
+                    _ => (at, is_repeat, Ok(Found::Nothing)),
+                }
             }
         };
         let mut searches = FuturesUnordered::new();
@@ -80,14 +93,15 @@ impl BackupControl {
             }
             unanswered -= usize::from(!is_repeat);
             // A bucket that hangs must not hide a marker that arrives in another.
-            searches.push(search(at, true));
+            if watched[at].settings.continuous {
+                searches.push(search(at, true));
+            }
         }
         result
     }
 
     /// Refuses to change a backup whose series has ended, and makes the controller retire the
-    /// cluster. It may not have noticed yet, and watches only continuous backups. Also refuses a
-    /// series that another cluster writes.
+    /// cluster. It may not have noticed yet. Also refuses a series that another cluster writes.
     pub(super) async fn check_series(&self, entry: &Entry) -> Result<(), String> {
         let search = timeout(MARKER_WAIT, self.search(entry));
         let (found, sole) = join(search, timeout(MARKER_WAIT, self.check_sole_writer(entry))).await;
@@ -296,16 +310,16 @@ impl BackupControl {
         self.change_backups(begin).await.map(|()| true)
     }
 
-    /// Returns the record, and makes the map say whether there is a continuous backup. Afterwards
-    /// the cached map is current, if there is or was one.
-    pub(crate) async fn record_has_deltas(&self) -> Result<Arc<Backups>, Fault> {
+    /// Returns the record, and makes the map say whether there is a backup. Afterwards the cached
+    /// map is current, if there is or was one.
+    pub(crate) async fn record_has_backup(&self) -> Result<Arc<Backups>, Fault> {
         let backups = self.load_backups().await?;
-        let has_deltas = backups.entries.values().any(|entry| entry.settings.continuous);
-        if !has_deltas && !self.map.current().is_some_and(|map| map.has_deltas()) {
+        let has_backup = !backups.entries.is_empty();
+        if !has_backup && !self.map.current().is_some_and(|map| map.has_deltas()) {
             return Ok(backups);
         }
         let set = |map: &mut v1::ShardMap, _: &mut peer::IdCounters| -> Result<bool, String> {
-            Ok(std::mem::replace(&mut map.has_deltas, has_deltas) != has_deltas)
+            Ok(std::mem::replace(&mut map.has_deltas, has_backup) != has_backup)
         };
         let map = self.records.change(set).await?.map;
         let cached = self.map.update_from_proto(&map);

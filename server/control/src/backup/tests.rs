@@ -211,6 +211,25 @@ async fn a_controller_without_the_others_key_begins_no_base_of_an_encrypted_back
 }
 
 #[tokio::test]
+async fn an_encrypted_backup_goes_on_without_any_key_only_on_request() {
+    let (controller, nodes) = start().await;
+    let id = create(&controller, single()).await.unwrap().id;
+    let encrypt = |backups: &mut Backups| backups.entries.get_mut("main").unwrap().encrypted = true;
+    controller.backup.change_backups(encrypt).await.unwrap();
+    run_until(&controller, async || latest(&controller).await.message.contains("has no key")).await;
+    controller.backup.cancel_backup_job(id).await.unwrap();
+    let refusal = create(&controller, single()).await.unwrap_err();
+    assert!(refusal.message.ends_with("create main --accept-plain"), "{refusal}");
+    assert_eq!(nodes.fixes.load(SeqCst), 0);
+
+    let settings = Some(single());
+    let request = v1::CreateBackupRequest { settings, accept_plain: true, ..Default::default() };
+    controller.backup.create_backup(request).await.unwrap();
+    complete(&controller).await;
+    assert!(nodes.buckets.objects().keys().any(|name| name.ends_with("/complete")));
+}
+
+#[tokio::test]
 async fn the_files_of_a_failed_attempt_go_before_a_base_is_complete() {
     let (controller, nodes) = start().await;
     nodes.stuck_shard.store(1, SeqCst);

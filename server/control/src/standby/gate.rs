@@ -1,8 +1,8 @@
 //! Keeps a node from serving until the controller has looked for a successor.
 //!
-//! A standby or a recovery may have taken over while the nodes were down, and only a marker in a
-//! continuous backup tells them. So a node asks the controller when it starts, and when it reaches
-//! a majority of the meta group again. A controller that was running answers at once.
+//! A standby, a recovery or a restored cluster may have taken over while the nodes were down, and
+//! only a marker in a backup tells them. So a node asks the controller when it starts, and when it
+//! reaches a majority of the meta group again. A controller that was running answers at once.
 //!
 //! With several rings, only nodes in the regions of the meta group's voters wait. The others must
 //! serve while the link to those is cut or returns. No standby has their keys, and once they reach a
@@ -30,8 +30,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const REACH_INTERVAL: Duration = Duration::from_millis(200);
 
 impl ControlPlane {
-    /// Makes this node refuse requests if its cluster has a continuous backup. Call it before the
-    /// node serves. [`ControlPlane::run_agent`] ends the refusal.
+    /// Makes this node refuse requests if its cluster has a backup. Call it before the node
+    /// serves. [`ControlPlane::run_agent`] ends the refusal.
     pub fn hold_requests(&self) {
         if self.watches_marker() && !Mutant::ServesBeforeLooking.enabled() {
             self.map.set_held(true);

@@ -22,6 +22,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which a search lets nodes serve: the interval, and the next one's wait for the bucket.
 /// Beyond it, the controller has lacked a quorum, and they wait for a new search.
 const CLEAR_MAX: Duration = INTERVAL.saturating_add(MARKER_WAIT);
+/// Interval between searches in the backups that are not continuous, each of which costs a listing.
+/// They are also searched whenever nodes may wait for the answer.
+const RARE_INTERVAL: Duration = Duration::from_secs(60);
 /// Age of the applied version after which a standby is behind: three deltas of an idle primary.
 const BEHIND_AFTER_MS: u64 = 60_000;
 
@@ -32,6 +35,8 @@ pub(crate) struct StandbyWatch {
     /// When the controller last found no successor or had waited long enough for the
     /// bucket. `None` once it has found one.
     cleared_at: Mutex<Option<Instant>>,
+    /// When it last searched all backups.
+    searched_all_at: Mutex<Option<Instant>>,
     /// Starts the next round early.
     asked: Notify,
 }
@@ -39,16 +44,36 @@ pub(crate) struct StandbyWatch {
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
         let (cleared_at, asked) = (Mutex::default(), Notify::new());
-        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked }
+        StandbyWatch {
+            metrics,
+            warning: Mutex::default(),
+            cleared_at,
+            searched_all_at: Mutex::default(),
+            asked,
+        }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
     pub(crate) fn is_clear_or_look(&self) -> bool {
-        let is_clear = self.cleared_at.lock().is_some_and(|at| at.elapsed() < CLEAR_MAX);
+        let is_clear = self.is_clear();
         if !is_clear {
             self.asked.notify_one();
         }
         is_clear
+    }
+
+    fn is_clear(&self) -> bool {
+        self.cleared_at.lock().is_some_and(|at| at.elapsed() < CLEAR_MAX)
+    }
+
+    /// Returns whether a search that begins now covers all backups, and notes that.
+    fn begin_search(&self) -> bool {
+        let mut last = self.searched_all_at.lock();
+        let in_all = !self.is_clear() || last.is_none_or(|at| at.elapsed() >= RARE_INTERVAL);
+        if in_all {
+            *last = Some(Instant::now());
+        }
+        in_all
     }
 
     /// Sets the gauge and the warning for the standby of a primary, or clears them.
@@ -104,7 +129,7 @@ impl Controller {
         if self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
             return Ok(());
         }
-        let backups = self.backup.record_has_deltas().await?;
+        let backups = self.backup.record_has_backup().await?;
         let retiring = self.nodes.retiring.lock().await;
         let recorded = match self.cached_role() {
             Some(ClusterRole::Retired) => self.records.load_standby().await?.1.retirement,
@@ -122,8 +147,9 @@ impl Controller {
 
     /// Searches for a marker. Lets the nodes serve unless it finds one in time.
     async fn search_buckets(&self, backups: &Backups) -> Result<Option<String>, Fault> {
+        let in_all = self.standby.begin_search();
         let (cleared_at, mut search) =
-            (&self.standby.cleared_at, pin!(self.backup.find_successor(backups)));
+            (&self.standby.cleared_at, pin!(self.backup.find_successor(backups, in_all)));
         let found = loop {
             match timeout(MARKER_WAIT, &mut search).await {
                 Ok(found) => break found,

@@ -318,7 +318,7 @@ async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
     let (three, lost_before) = (end(&fixture, 3), end(&fixture, 3) + 9);
     let (series, kept_upto) = (fixture.series(4), end(&fixture, 2));
     let recovery = Recovery { series, kept_upto, lost_before, lost: vec![2] };
-    fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery: Some(recovery) }).await;
+    fixture.supersede(Successor { recovery: Some(recovery), ..Successor::standby(CLUSTER) }).await;
     fixture.add_delta(4, both(), &[change(end(&fixture, 4), "stray", Some("x"))]).await;
     fixture.add_base(4, users(1, "stray"));
     let restored = async |flags: String| {
@@ -377,7 +377,7 @@ async fn the_erasures_of_every_series_count() {
     let (kept_upto, lost_before) = (end(&fixture, 1), end(&fixture, 3));
     let recovery =
         Some(Recovery { series: fixture.series(3), kept_upto, lost_before, lost: vec![2] });
-    fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery }).await;
+    fixture.supersede(Successor { recovery, ..Successor::standby(CLUSTER) }).await;
     fixture.begun.set(3);
     fixture.add_base(4, users(30, "a"));
     assert_eq!(fixture.restore("--all --dry-run").await.unwrap().counts.erased, 10);

@@ -1,5 +1,6 @@
 //! Tests what a cluster needs to replace a lost one, besides the records.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -142,9 +143,53 @@ async fn a_cluster_retires_the_one_that_it_continues_unless_that_shows_a_sign_of
         assert_eq!(refusal, is_refused.then_some(true), "{flags} {delta_after:?}");
         assert_eq!(fixture.last_step() == Some(RestoreStep::Pause), delta_after == Some(25));
         let marker = Successor::read(&*fixture.bucket, &fixture.series(0), &fixture.keys).await;
-        let own = Successor::standby(&fixture.client.admin().cached_map().cluster_id);
+        let mut own = Successor::standby(&fixture.client.admin().cached_map().cluster_id);
+        own.confirmed = flags.contains("--accept-alive");
         assert_eq!(marker.unwrap(), is_marked.then_some(own), "{flags} {delta_after:?}");
     }
+}
+
+#[tokio::test]
+async fn a_backup_that_ends_with_a_base_gets_its_marker_only_on_request() {
+    for was_continuous in [false, true] {
+        let fixture = Fixture::on(FakeCluster::shape().continues(CLUSTER).start()).await;
+        if was_continuous {
+            fixture.add_delta(2, state(&[]), &[]).await;
+        }
+        fixture.add_base(3, users(1, "a"));
+        let series = fixture.series(0);
+        let marker = async || Successor::read(&*fixture.bucket, &series, &fixture.keys).await;
+        // At a terminal, it would ask.
+        if !std::io::stdin().is_terminal() {
+            let refusal = fixture.restore("--all").await.unwrap_err();
+            assert!(refusal.next.unwrap().contains("--accept-alive"));
+            assert!(fixture.fences.borrow().is_empty());
+        }
+        fixture.restore("--all --without-marker").await.unwrap();
+        assert_eq!(marker().await, Ok(None));
+        fixture.restore("--all --replace --accept-alive").await.unwrap();
+        assert!(marker().await.unwrap().unwrap().confirmed);
+        fixture.restore("--all --replace").await.expect("it is marked");
+    }
+}
+
+#[tokio::test]
+async fn a_newer_base_of_another_cluster_or_without_its_manifest_needs_a_choice() {
+    let fixture = Fixture::new().await;
+    let cluster_id = fixture.client.admin().cached_map().cluster_id;
+    fixture.add_base_with(1, users(1, "own"), Manifest { cluster_id, ..Manifest::default() });
+    fixture.begun.set(2);
+    fixture.add_base(2, users(1, "staging"));
+    let own = format!("--base {} --at latest", fixture.hour(1) << 16);
+    let refusal = fixture.restore("-k users --in-place").await.unwrap_err();
+    assert!(refusal.exit == Exit::Precondition && refusal.next.unwrap().contains(&own));
+
+    fixture.buckets.remove(&fixture.manifest(2));
+    fixture.buckets.insert(&fixture.manifest(2).replace("manifest.crb", "complete"), "");
+    let refusal = fixture.restore("-k users --in-place").await.unwrap_err();
+    assert!(refusal.exit == Exit::Unhealthy && refusal.next.unwrap().contains(&own));
+    fixture.restore(&format!("-k users --in-place {own}")).await.unwrap();
+    assert_eq!(fixture.contents("users").await["00"], "own");
 }
 
 #[tokio::test]

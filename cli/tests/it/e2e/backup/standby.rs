@@ -208,6 +208,41 @@ async fn a_backup_begins_beside_that_of_a_living_cluster_only_on_request() {
     site.bench.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_begins_beside_the_bases_of_another_cluster_only_on_request() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    let other = empty_node(&site, &[]);
+    let west = other.nodes()[0].address();
+    site.back_up(" --every 1d").await;
+    let init = "init --nodes 1 --replicas 1 --shards 1 --timeout 50s";
+    succeeded("init", run_on(&site, &west, init).await);
+    let create = format!("backup create main --to {}", site.bucket);
+    assert_fails(run_on(&site, &west, &create).await, 8, "of another cluster");
+    site.expect("backup end main --yes", 0).await;
+    site.back_up("").await;
+    succeeded("create", run_on(&site, &west, &format!("{create} --accept-alive")).await);
+    other.stop().await;
+    site.bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_standby_starts_a_plain_backup_only_on_request() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    let key = site.dir.path().join("disk.key");
+    fs::write(&key, "ab".repeat(32)).unwrap();
+    let standby = empty_node(&site, &[&format!("storage.keys={}", key.display())]);
+    let west = standby.nodes()[0].address();
+    site.back_up(" --continuous").await;
+    let (id, url, to) = (make_standby(&site, &west).await, &site.url, &site.bucket);
+    let promote =
+        format!("standby promote {url} --lost --accept-alive --to {to}/west --yes-i-mean {id}");
+    assert_fails(run_on(&site, &west, &promote).await, 8, "--accept-plain");
+    assert_eq!(site.json("standby status").await["state"], "serving");
+    succeeded("promote", run_on(&site, &west, &format!("{promote} --accept-plain")).await);
+    standby.stop().await;
+    site.bench.stop().await;
+}
+
 /// Takes back a failover, whose backup [`open_an_outdated_standby`] has moved away.
 async fn reopen_the_old_primary(site: &Site) {
     fs::rename(format!("{}.away", site.url), &site.url).unwrap();

@@ -39,8 +39,6 @@ pub(super) enum Verdict {
     Named,
     /// It succeeded with the right data.
     Right,
-    /// It named the missing manifest and used the older base. An unfinished base looks the same.
-    FellBack,
 }
 
 /// Returns whether an object belongs to the base in `folder`.
@@ -140,15 +138,14 @@ impl Case {
     ) -> Result<Verdict, &'static str> {
         let names = || self.edits.iter().map(|(name, _)| name.as_str());
         let is_named = names().any(|name| output.contains(name));
-        let lacks_manifest = self.edits == [(coracle_backup::layout::manifest(newest), None)];
+        // No reader needs the sign of completion while the manifest is there.
+        let sign = coracle_backup::layout::sign_of_completion(newest);
+        let is_needed = |name: &str| is_in(newest, name) && name != sign;
         match data {
             None if is_named => Ok(Verdict::Named),
             None => Err("failed without naming the object"),
             Some(Data::Newest) => Ok(Verdict::Right),
-            Some(Data::Older | Data::Verified) if lacks_manifest && is_named => {
-                Ok(Verdict::FellBack)
-            }
-            Some(Data::Verified) if !names().any(|name| is_in(newest, name)) => Ok(Verdict::Right),
+            Some(Data::Verified) if !names().any(is_needed) => Ok(Verdict::Right),
             Some(Data::Verified) => Err("called a damaged base intact"),
             Some(Data::Older) => Err("succeeded with the data of an older base"),
             Some(Data::Wrong) => Err("succeeded with wrong data"),

@@ -34,7 +34,9 @@ pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
 
     replace_cluster(testbed).await?;
     let bucket = &testbed.extras.bucket;
-    testbed.operator.run(&format!("restore {bucket}/main --all --with-grants")).await?;
+    // The backup may end with that base.
+    let restore = format!("restore {bucket}/main --all --with-grants --accept-alive");
+    testbed.operator.run(&restore).await?;
     let differences = disallowed(&exactly(&before), &lasting_keys(testbed).await?);
     testbed.check(&format!("exactly the {} keys are back", before.len()), &differences);
     let watch = Request::Watch(ORDERS, cursor);

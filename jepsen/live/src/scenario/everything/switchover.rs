@@ -42,9 +42,8 @@ pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
 
     let from = testbed.operator.endpoints.join(",");
     let to = format!("{}/promoted", testbed.extras.bucket);
-    operator
-        .run(&format!("standby promote {url} --from {from} --to {to} --yes-i-mean {id}"))
-        .await?;
+    let promote = format!("standby promote {url} --from {from} --to {to} --accept-plain");
+    operator.run(&format!("{promote} --yes-i-mean {id}")).await?;
     follower.succeed().await?;
     testbed.operator.is_refused("put late 1 --timeout 2s", "").await?;
     if let Some(exit) = testbed.cluster.unexpected_exit() {

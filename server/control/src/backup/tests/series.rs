@@ -61,7 +61,7 @@ async fn watch_until(controller: &Leader, reached: impl AsyncFn() -> bool) {
 
 async fn successor(controller: &Leader) -> Option<String> {
     let backups = controller.backup.load_backups().await.unwrap();
-    controller.backup.find_successor(&backups).await.unwrap()
+    controller.backup.find_successor(&backups, true).await.unwrap()
 }
 
 async fn end(controller: &Leader) {
@@ -101,7 +101,7 @@ async fn recover_elsewhere(controller: &Leader, nodes: &Nodes) -> String {
     let series = layout::series(entry(controller, "main").await.created_ms + 1_000, &cluster_id);
     let recovery = Some(Recovery { series: series.clone(), lost: vec![1], ..Recovery::default() });
     let own = series_of(controller, "main").await;
-    put_marker(nodes, &own, &Successor { cluster_id, recovery }).await;
+    put_marker(nodes, &own, &Successor { cluster_id, recovery, confirmed: false }).await;
     series
 }
 
@@ -200,7 +200,7 @@ async fn a_later_recovery_of_lost_nodes_that_marks_first_stops_only_the_backup()
     let old = series_of(&controller, "main").await;
     let lost_before = recover(&controller).await + 1;
     let recovery = Some(Recovery { lost_before, lost: vec![1, 3], ..Recovery::default() });
-    put_marker(&nodes, &old, &Successor { cluster_id: "c".to_owned(), recovery }).await;
+    put_marker(&nodes, &old, &Successor { recovery, ..Successor::standby("c") }).await;
     let is_blocked = async || latest(&controller).await.message.contains("were recovered too");
     watch_until(&controller, is_blocked).await;
     assert_eq!(successor(&controller).await, None);
@@ -323,7 +323,27 @@ async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
 }
 
 #[tokio::test]
-async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_briefly() {
+async fn lost_nodes_with_only_a_base_heed_a_confirmed_marker_before_they_serve() {
+    for (confirmed, is_away, expected) in [
+        (true, false, ClusterRole::Retired),
+        (false, false, ClusterRole::Primary),
+        (true, true, ClusterRole::Primary),
+    ] {
+        let (controller, nodes) = start().await;
+        create(&controller, single()).await.unwrap();
+        complete(&controller).await;
+        let marker = Successor { confirmed, ..Successor::standby("restored") };
+        put_marker(&nodes, &series_of(&controller, "main").await, &marker).await;
+        nodes.buckets.set_unavailable(is_away);
+        controller.plane.hold_requests();
+        assert!(controller.map.is_held());
+        watch_until(&controller, async || !controller.map.is_held()).await;
+        assert_eq!(role(&controller), expected);
+    }
+}
+
+#[tokio::test]
+async fn only_a_backup_holds_requests_and_a_bucket_that_hangs_only_briefly() {
     let (controller, nodes, _feed) = backed_up().await;
     let serves = async || controller.map.current().unwrap().check_primary().is_ok();
     for delay_ms in [300, 3_600_000] {

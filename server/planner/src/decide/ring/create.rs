@@ -54,8 +54,8 @@ pub fn create(
     add_shards(records, ring, observed, count).map_err(conflict)?;
     let is_default = request.shards == 0;
     records.operations.ask_shards(peer::RingShards { ring, requested: count, is_default });
-    let risk = "the cluster has a continuous backup. If a standby follows it, end that standby \
-                first: it would lack this ring, and its promotion would retire all rings";
+    let risk = "the cluster has a backup. If a standby follows it, end that standby first: \
+                it would lack this ring, and its promotion would retire all rings";
     Ok(v1::SetRingResponse {
         ring: entry(&records.map, ring),
         new_regions,

@@ -49,7 +49,7 @@ fn a_command_must_name_the_object_or_be_right() {
         assert_eq!(judge(file, Some(data), file), None, "{data:?}");
         assert_eq!(judge(manifest, Some(data), ""), None, "{data:?}");
     }
-    assert_eq!(judge(manifest, Some(Data::Older), manifest), Some(Verdict::FellBack));
+    assert_eq!(judge(manifest, Some(Data::Older), manifest), None);
     assert_eq!(judge(manifest, Some(Data::Wrong), manifest), None);
     assert_eq!(judge("s/base/1/manifest.crb", Some(Data::Verified), ""), Some(Verdict::Right));
 }
