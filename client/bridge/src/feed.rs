@@ -208,14 +208,11 @@ async fn own_delivery(delivery: Delivery, mut requests: Requests) {
             drop(reply.send(Ok(Value::Flag(is_held))));
             continue;
         }
-        let result = match named.call == "done" {
-            true => delivery.try_ack(),
-            false => {
-                delivery.fail();
-                Ok(())
-            }
-        };
-        drop(reply.send(result.map(|()| Value::Flag(true)).map_err(Failure::from)));
+        match named.call == "done" {
+            true => delivery.ack(),
+            false => delivery.fail(),
+        }
+        drop(reply.send(Ok(Value::Flag(true))));
         return;
     }
 }

@@ -124,8 +124,7 @@ class Work {
 
   /**
    * Runs a function, and answers with success. If it throws, fails the attempt and rethrows. An
-   * answer that cannot be stored is no error: the work then comes again. A delivery rejects like
-   * its `ack`.
+   * answer that cannot be stored is no error: the work then comes again.
    * @template T
    * @param {() => T | PromiseLike<T>} body
    * @returns {Promise<T>}
@@ -137,9 +136,7 @@ class Work {
       call = "done";
       return result;
     } finally {
-      await ask(this, { call }).catch((error) => {
-        if (this instanceof Delivery && error.kind === "Conflict") throw error;
-      });
+      await ask(this, { call }).catch(() => {});
     }
   }
 
@@ -255,8 +252,7 @@ class Delivery extends Work {
   }
 
   /**
-   * Acknowledges the change, which the member stores within 2 s. Rejects with "Conflict" if that
-   * has no effect: the change was handed out again, or the member has lost the partition.
+   * Acknowledges the change, which the member stores within 2 s.
    * @returns {Promise<void>}
    */
   async ack() {

@@ -29,16 +29,10 @@ const CASES = {
     assert.deepEqual(seen, [["a/1", null, "old"]]);
   },
 
-  async "a late acknowledgement rejects, and an entry is no operand of +"(kv) {
-    await kv.subscribe("slow").create({ ackTimeoutMs: 200 });
+  async "an entry is no operand of +"(kv) {
     await kv.put("a/1", 100);
-    const deliveries = kv.subscribe("slow").consume();
-    const { value: first } = await deliveries.next();
-    const { value: second } = await deliveries.next();
-    await assert.rejects(first.run(Boolean), { kind: "Conflict" });
-    await second.run(() => second.ack());
-    await deliveries.return();
-    assert.throws(() => first.change.entry + 10, /Number\(entry\)/);
+    const entry = await kv.get("a/1");
+    assert.throws(() => entry + 10, /Number\(entry\)/);
   },
 
   async "a task outlasts its lease, dies and is retried"(kv) {

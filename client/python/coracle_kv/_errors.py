@@ -67,7 +67,7 @@ class NotFoundError(CoracleError):
 
 
 class ConflictError(CoracleError):
-    """The object exists with other settings, or an acknowledgement came too late."""
+    """The object exists with other settings."""
 
     kind = "Conflict"
 

@@ -1,6 +1,7 @@
 """Defines snapshots, queues and subscriptions, and the tasks and deliveries that they hand out."""
 
 import asyncio
+import contextlib
 import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
@@ -21,7 +22,7 @@ from ._described import (
     run_async,
     stream,
 )
-from ._errors import ClosedError, ConflictError, CoracleError, create_error
+from ._errors import ClosedError, CoracleError, create_error
 from ._native import Call, Calls, Entry, Item
 from ._results import Change, DeadLetter, DeadTask, Gap, QueueInfo
 from ._scans import scan_items
@@ -139,22 +140,16 @@ class _Work(Described[Mode]):
             self._taking.cancel()
 
     def __exit__(self: "_Work[Blocking]", kind: object, *exception: object) -> None:
-        run(self._finish(kind))
+        # An error here would end the worker, and work without an answer comes again anyway.
+        with contextlib.suppress(CoracleError):
+            run(self._answer("done" if kind is None else "fail"))
 
     async def __aexit__(self: "_Work[Async]", kind: object, *exception: object) -> None:
         await self._leave(kind)
 
     async def _leave(self, kind: object) -> None:
-        await run_async(self._finish(kind))
-
-    def _finish(self, kind: object) -> Steps[None]:
-        try:
-            yield from self._answer("done" if kind is None else "fail")
-        except CoracleError as error:
-            # An error here ends the worker, and work without an answer comes again anyway. But a
-            # change that was acknowledged too late may have been overtaken.
-            if isinstance(self, Delivery) and isinstance(error, ConflictError):
-                raise
+        with contextlib.suppress(CoracleError):
+            await run_async(self._answer("done" if kind is None else "fail"))
 
     def __del__(self) -> None:
         self._taking.cancel()
@@ -216,8 +211,7 @@ class Task(_Work[Mode]):
 class Delivery(_Work[Mode]):
     """One attempt to deliver a change. `with` acknowledges it, or fails it on an exception.
 
-    The entity's next change waits for that. A delivery that is garbage collected fails. `with`
-    raises like `ack`.
+    The entity's next change waits for that. A delivery that is garbage collected fails.
     """
 
     change: Change
@@ -234,11 +228,7 @@ class Delivery(_Work[Mode]):
 
     @call
     def ack(self) -> Steps[None]:
-        """Acknowledges the change, which the member stores within 2 s.
-
-        Raises `ConflictError` if that has no effect: the `ack_timeout` has passed and the change
-        was handed out again, or the member has lost the partition.
-        """
+        """Acknowledges the change, which the member stores within 2 s."""
         yield from self._answer("done")
 
     @call

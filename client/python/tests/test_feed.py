@@ -129,17 +129,6 @@ def test_a_failed_delivery_comes_again(clients):
     asyncio.run(main())
 
 
-def test_a_late_acknowledgement_raises(coracle: MemoryCluster) -> None:
-    kv = coracle.client()
-    kv.subscribe("slow").create(ack_timeout=0.2)
-    kv.put("k", "v")
-    deliveries = iter(kv.subscribe("slow"))
-    with pytest.raises(ConflictError, match="too late"), next(deliveries):
-        second = next(deliveries)
-    with second:
-        second.ack()
-
-
 def test_a_misspelt_queue_and_an_empty_end_are_refused(coracle: MemoryCluster) -> None:
     kv = coracle.client()
     kv.queue("jobs").create()

@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind};
 use crate::watch::Change;
 
 /// One member of a subscription, as a stream of its share of the changes. It joins at the first
-/// poll, waits out outages, and ends after any error but that of a late [`Delivery::ack`].
+/// poll, waits out outages, and ends after any other error.
 ///
 /// The next change of an entity comes once the previous one is acknowledged. A member without a
 /// delivery out that is not polled while changes wait gives up its partitions until it is: after
@@ -150,9 +150,6 @@ impl Stream for Member {
             member.has_ended = true;
             return Poll::Ready(end.err().map(Err));
         }
-        if let Some(error) = state.late_ack.take() {
-            return Poll::Ready(Some(Err(error)));
-        }
         if let Some((partition, after, oldest)) = state.gap_out {
             (member.has_ended, state.wants_to_leave) = (true, true);
             member.shared.writer.notify_one();
@@ -220,12 +217,11 @@ impl Delivery {
     }
 
     /// Acknowledges the change. The member stores that within 2 s, unless it loses the partition.
-    /// If it comes too late to count, the member's next poll yields the error of
-    /// [`Delivery::try_ack`].
-    pub fn ack(mut self) {
-        if !self.answer(true) {
-            self.shared.state.lock().late_ack = Some(self.late_error());
-            self.shared.wake_consumer();
+    /// One that comes too late is only logged: the change comes again, and an outage must not end
+    /// the member.
+    pub fn ack(self) {
+        if let Err(error) = self.try_ack() {
+            tracing::warn!(%error, "an acknowledgement does not count");
         }
     }
 

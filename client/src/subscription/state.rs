@@ -51,8 +51,6 @@ pub(super) struct State {
     turn: u8,
     /// The partition and the versions of the gap that the consumer is handling.
     pub(super) gap_out: Option<(u8, u64, u64)>,
-    /// The error of an acknowledgement without effect, which the consumer gets next.
-    pub(super) late_ack: Option<Error>,
     /// The dead letter that waits for the consumer.
     pub(super) letter: Option<Letter>,
     /// Dead letters are being redelivered, so one may be taken and not yet deleted.
@@ -101,7 +99,6 @@ impl State {
             tickets: 0,
             turn: 0,
             gap_out: None,
-            late_ack: None,
             letter: None,
             is_redelivering: false,
             consumer: None,

@@ -95,7 +95,7 @@ async fn a_change_fails_ten_times_before_the_next_of_its_entity_comes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_an_error() {
+async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_ignored() {
     let new = NewSubscription::new("default").ack_timeout(5 * SECOND);
     let (_fake, client, mailer) = start_with(new).await;
     let version = put(&client, "a").await;
@@ -104,7 +104,6 @@ async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_an_error() {
     let second = delivery(&mut member).await;
     assert_eq!((second.attempt(), started.elapsed().as_secs()), (2, 5));
     first.ack();
-    assert_eq!(member.next().await.unwrap().unwrap_err().kind(), ErrorKind::Conflict);
     drop(second);
     assert_eq!(consume(&mut member, 5).await, [version]);
 }
@@ -293,8 +292,7 @@ async fn a_member_that_has_slept_through_its_lease_cannot_acknowledge() {
     fake.advance(11 * SECOND);
     let mut other = fake.client().await.subscribe("mailer").stream();
     let current = delivery(&mut other).await;
-    // The member may not have noticed its loss yet.
-    drop(stale.try_ack());
+    stale.ack();
     assert_eq!(current.change().version, version);
     assert_eq!(consume(&mut sleeper, 10).await, []);
     assert!(mailer.info().await.unwrap().acknowledged < version);
