@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::admin::{BeginRestore, Init, NewKeyspace, RestoreKeyspace, SplitAt, Verdict};
-use coracle_client::{Client, EntityRule, ErrorKind, NodeId, ShardId};
+use coracle_client::{Client, Consistency, EntityRule, ErrorKind, NodeId, ShardId};
 use coracle_jepsen::cluster::SimCluster;
 use coracle_jepsen::cluster::net::Down;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE;
@@ -284,6 +284,12 @@ fn a_replica_that_differs_is_named_until_it_is_rebuilt() {
         assert!(!group.is_damaged() && !warns(cluster, 0) && !warns(cluster, 1));
         let old = group.replica();
         drop(group);
+        let reader = cluster.client_of("reader", vec![cluster.client_address(2)]).connect().await;
+        let reader = reader.expect("a client").from_any_replica();
+        for consistency in [Consistency::Any, Consistency::Linearizable].repeat(20) {
+            let found = reader.with_consistency(consistency).get("planted").await;
+            assert_eq!(found.expect("a read"), None);
+        }
 
         let refused = admin.plan_rebuild(shard, healthy).await.expect_err("the wrong replica");
         assert_eq!(refused.kind(), ErrorKind::Conflict, "{refused}");

@@ -11,7 +11,7 @@ pub enum Agreement {
     Equal,
     /// The replicas differ, and it is unknown which one is wrong.
     Disputed,
-    /// It differs from two others, and therefore gives up leading.
+    /// It differs from two others, and therefore gives up leading and serving reads.
     Differs,
 }
 
@@ -31,6 +31,11 @@ impl Group {
     /// Sets the result of the latest comparison.
     pub fn set_agreement(&self, agreement: Agreement) {
         self.marks.lock().agreement = agreement;
+    }
+
+    /// Returns whether the replica differs, and leaves its reads to the leader.
+    pub fn defers_reads(&self) -> bool {
+        !self.leads() && self.agreement() == Agreement::Differs
     }
 
     /// Makes the replica count as damaged until it stops.

@@ -444,6 +444,7 @@ impl Router {
         let has_state = group.is_some_and(|group| group.descriptor().is_some());
         let is_local = request.allows_follower()
             && has_state
+            && !group.is_some_and(Group::defers_reads)
             && !relays
             && reads_locally(status.as_ref(), history, would_block);
         let target = match map.shard(request.shard) {
