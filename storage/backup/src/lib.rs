@@ -24,6 +24,7 @@ pub mod prune;
 pub mod markers;
 pub mod location;
 pub mod erasures;
+mod grants;
 pub mod moment;
 pub mod scratch;
 pub mod last_changes;

@@ -10,7 +10,6 @@ use coracle_backup::last_changes::LastChanges;
 use coracle_backup::manifest::{ArcEntry, FileEntry, Manifest};
 use coracle_backup::moment::Moment;
 use coracle_client::EntityRule;
-use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, is_name_in};
@@ -128,6 +127,8 @@ pub(super) struct Plan {
     pub(super) replay: Option<Replay>,
     /// Sorted by their ids in the backup, like the records. Never empty.
     pub(super) keyspaces: Vec<Selected>,
+    /// The moment's grants, or with `--with-grants` the last ones that the backup knows.
+    pub(super) grants: Vec<v1::Grant>,
 }
 
 impl Plan {
@@ -136,6 +137,7 @@ impl Plan {
         let keyspaces = select(&moment, &options)?;
         Ok(Plan {
             ring: TargetRing::new(options.ring.as_deref(), &options.abroad, moment.manifest()),
+            grants: moment.manifest().grants.clone(),
             options,
             moment,
             environment: Environment::current(),
@@ -320,21 +322,6 @@ impl Plan {
         work.extend(options.arcs.iter().flat_map(|arc| arc.to_string().into_bytes()));
         Sha256::of(&work)
     }
-
-    /// Returns the backup's grants on the selected keyspaces, under their new names. A restore of
-    /// all keyspaces includes the cluster-wide ones.
-    pub(super) fn grants(&self) -> Vec<Grant> {
-        let convert = |grant: &v1::Grant| {
-            let scope = grant.keyspace.as_ref()?;
-            let keyspace = match scope.name == ALL_KEYSPACES {
-                true => self.options.keyspace.is_none().then_some(ALL_KEYSPACES)?,
-                false => self.keyspaces[self.index_of(scope.id)?].target.name.as_str(),
-            };
-            let converted = Grant::new(grant.principal.clone(), role(grant.role()), keyspace);
-            Some(converted.with_prefix(grant.prefix.clone()))
-        };
-        self.manifest().grants.iter().filter_map(convert).collect()
-    }
 }
 
 fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> {
@@ -380,18 +367,6 @@ fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> 
 /// Returns whether a key with the prefix can lie between two keys, inclusive.
 fn may_hold(first: &[u8], last: &[u8], prefix: &[u8]) -> bool {
     last >= prefix && (first < prefix || first.starts_with(prefix))
-}
-
-fn role(wire: v1::Role) -> Role {
-    match wire {
-        v1::Role::Read => Role::Read,
-        v1::Role::Scan => Role::Scan,
-        v1::Role::Write => Role::Write,
-        v1::Role::Admin => Role::Admin,
-        v1::Role::Monitor => Role::Monitor,
-        v1::Role::Operate => Role::Operate,
-        v1::Role::Unspecified => Role::Unknown,
-    }
 }
 
 #[cfg(test)]

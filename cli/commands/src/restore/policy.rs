@@ -8,7 +8,8 @@
 //!
 //! `--with-grants` adds the rest:
 //!
-//! - Grants and limits of a keyspace come with it, under its new name.
+//! - Grants and limits of a keyspace come with it, under its new name. The grants are the last
+//!   known ones. So a keyspace that still exists gets none, and its copy gets the present ones.
 //! - Tokens, issuers, the mode and the other limits come with `--all` into another cluster, unless
 //!   in place. The base's own cluster has removed on purpose those that it lacks.
 //!
@@ -19,13 +20,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_client::ErrorKind;
-use coracle_client::admin::access::ALL_KEYSPACES;
+use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, AccessMode};
 use coracle_server_security::access::change::describe;
 use prost::Message;
 
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::quote::printable;
 
@@ -57,6 +58,11 @@ pub(super) async fn safeguard(
     // A caller who may not read the policy asks for them all. The cluster passes those in force.
     let current = control.policy().await?;
     let is_known = current.is_some();
+    if !is_known && plan.options.with_grants && copied_keyspace(plan, here).is_some() {
+        let what = "a copy gets the present grants of its source, and you may not read them";
+        let next = "leave out --with-grants, or let a principal with monitor on * run it";
+        return Err(Failure::new(Exit::Denied, what).next(next));
+    }
     let changes = missing_safeguards(plan, &backed_up, &current.unwrap_or_default(), here);
     for change in changes.iter().filter(|_| !plan.options.dry_run) {
         let warnings = control.change_policy(change).await.map_err(|error| {
@@ -74,16 +80,16 @@ pub(super) async fn safeguard(
     Ok(if is_known { changes.len() } else { 0 })
 }
 
-/// Adds the rest of the policy if the options ask for it. Returns the number of its entries, besides
-/// grants, that the cluster lacked.
+/// Adds the rest of the policy if the options ask for it. Returns the number of its grants, and of
+/// the other entries that the cluster lacked.
 pub(super) async fn restore(
     control: &impl Control,
     plan: &Plan,
     newer: &[(String, Bytes)],
     here: Destination<'_>,
     output: &Output,
-) -> Result<usize, Failure> {
-    let (manifest, grants) = (plan.manifest(), plan.grants());
+) -> Result<(usize, usize), Failure> {
+    let (manifest, grants) = (plan.manifest(), grants(control, plan, here).await?);
     let applies = plan.options.with_grants && !plan.options.dry_run;
     let warn = |warning: &str| warn(output, warning);
     let backed_up = backed_up(plan, newer).map_err(|error| unreadable(&error))?;
@@ -103,7 +109,7 @@ pub(super) async fn restore(
         );
     }
     if !applies {
-        return Ok(changes.len());
+        return Ok((grants.len(), changes.len()));
     }
     for change in &changes {
         match control.change_policy(change).await {
@@ -124,7 +130,58 @@ pub(super) async fn restore(
     if !grants.is_empty() {
         control.grant(&grants).await?.iter().for_each(|warning| warn(warning));
     }
-    Ok(changes.len())
+    Ok((grants.len(), changes.len()))
+}
+
+/// Returns whether this cluster still has the very keyspace that was backed up.
+fn still_exists(plan: &Plan, source: &v1::Keyspace, here: Destination<'_>) -> bool {
+    plan.manifest().cluster_id == here.cluster_id && here.ids.get(&source.name) == Some(&source.id)
+}
+
+/// Returns the keyspace that the restore copies, if its source still exists.
+fn copied_keyspace<'a>(plan: &'a Plan, here: Destination<'_>) -> Option<&'a Selected> {
+    let is_copied =
+        |it: &&Selected| it.target.name != it.source.name && still_exists(plan, &it.source, here);
+    plan.keyspaces.iter().find(is_copied)
+}
+
+/// Lists the grants to add, under the new names of their keyspaces. A restore of all keyspaces into
+/// another cluster includes the cluster-wide ones.
+async fn grants(
+    control: &impl Control,
+    plan: &Plan,
+    here: Destination<'_>,
+) -> Result<Vec<Grant>, Failure> {
+    let is_foreign = plan.manifest().cluster_id != here.cluster_id;
+    let is_copy = copied_keyspace(plan, here).is_some();
+    let known = match is_copy {
+        true => control.policy().await?.unwrap_or_default().grants,
+        false => plan.grants.clone(),
+    };
+    let convert = |grant: v1::Grant| {
+        let scope = grant.keyspace.as_ref()?;
+        let keyspace = if scope.name == ALL_KEYSPACES {
+            (is_foreign && plan.options.keyspace.is_none()).then_some(ALL_KEYSPACES)?
+        } else {
+            let Selected { source, target, .. } = &plan.keyspaces[plan.index_of(scope.id)?];
+            (is_copy || !still_exists(plan, source, here)).then_some(target.name.as_str())?
+        };
+        let role = role(grant.role());
+        Some(Grant::new(grant.principal, role, keyspace).with_prefix(grant.prefix))
+    };
+    Ok(known.into_iter().filter_map(convert).collect())
+}
+
+fn role(wire: v1::Role) -> Role {
+    match wire {
+        v1::Role::Read => Role::Read,
+        v1::Role::Scan => Role::Scan,
+        v1::Role::Write => Role::Write,
+        v1::Role::Admin => Role::Admin,
+        v1::Role::Monitor => Role::Monitor,
+        v1::Role::Operate => Role::Operate,
+        v1::Role::Unspecified => Role::Unknown,
+    }
 }
 
 fn warn(output: &Output, warning: &str) {

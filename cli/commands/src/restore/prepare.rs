@@ -80,7 +80,7 @@ pub(super) async fn prepare(
     let admin = client.admin();
     let rings = call(|| admin.rings()).await;
     let rings = rings.map_err(|error| Failure::call("read the shard map", &error))?;
-    let plan = match find_unfinished(control, backup, options).await? {
+    let mut plan = match find_unfinished(control, backup, options).await? {
         Some((mut plan, recorded)) => {
             let id = recorded.id;
             plan.ring.check(&rings, output)?;
@@ -125,6 +125,11 @@ pub(super) async fn prepare(
         None => output.note(
             "warning: without the monitor role, only the erasures in the bucket are repeated",
         ),
+    }
+    if options.with_grants {
+        let sources: Vec<_> = plan.keyspaces.iter().map(|it| it.source.clone()).collect();
+        let grants = fetch(|| plan.moment.last_grants(backup, &sources)).await;
+        plan.grants = grants.map_err(|error| source::failure("read the grants", &error))?;
     }
     let older = source::older_flags(backup, plan.moment.base.manifest().version, &options.source);
     let predecessor = Predecessor::find(client, &plan, backup, output).await?;

@@ -204,9 +204,9 @@ impl<'a, C: Control> Run<'a, C> {
             safeguards += policy::safeguard(self.control, plan, newer, here, self.output).await?;
         }
         let writer = self.write_and_report(here, &mut erasures).await?;
-        let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
-        let newer = &erasures.newer_policies;
-        let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
+        let (newer, with_grants) = (&erasures.newer_policies, self.plan.options.with_grants);
+        let (grants, entries) =
+            policy::restore(self.control, &self.plan, newer, here, self.output).await?;
         if self.is_fenced() {
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
@@ -237,8 +237,8 @@ impl<'a, C: Control> Run<'a, C> {
             ring: self.plan.ring.name.clone(),
             counts: self.position.borrow().counts,
             deletions_replayed: self.position.borrow().loads.map_or(0, |loads| loads.deletions),
-            grants_added: if with_grants { grants.len() } else { 0 },
-            grants_left_out: if with_grants { 0 } else { grants.len() },
+            grants_added: if with_grants { grants } else { 0 },
+            grants_left_out: if with_grants { 0 } else { grants },
             policy_entries_added: safeguards + if with_grants { entries } else { 0 },
             policy_entries_left_out: if with_grants { 0 } else { entries },
             erased_meanwhile: has_new_erasures && self.id.is_some(),

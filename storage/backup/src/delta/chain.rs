@@ -98,7 +98,7 @@ impl Series {
     /// Lists the deltas that end above `after`, at least until one begins at or above `up_to`. Both
     /// their beginnings and their ends ascend: one that lies within another is left out, unless
     /// `up_to` can be reached without the other. So no later delta changes what a version holds.
-    pub(super) async fn list(&self, after: u64, up_to: u64) -> Result<Vec<DeltaName>, Error> {
+    pub(crate) async fn list(&self, after: u64, up_to: u64) -> Result<Vec<DeltaName>, Error> {
         let first_minute = layout::delta_minute(&self.folder, after);
         let mut links = Vec::new();
         for hour in self.hours_of(after, u64::MAX).await? {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_backup::data::Record;
+use coracle_backup::delta::State;
 use coracle_backup::manifest::Manifest;
 use coracle_backup::successor::Successor;
 use coracle_client::EntityRule;
@@ -228,6 +229,59 @@ async fn an_older_base_brings_back_no_credential_that_was_withdrawn_later() {
     fixture.restore(&flags).await.unwrap();
     let expected = [Change::RevokeKey(revoked("bob")), Change::AddToken(token("new"))];
     assert_eq!(fixture.changes.take(), expected);
+}
+
+fn reader(principal: &str, keyspace: Option<v1::KeyspaceRef>) -> v1::Grant {
+    let (principal, role) = (principal.to_owned(), v1::Role::Read.into());
+    v1::Grant { principal, role, keyspace, ..Default::default() }
+}
+
+#[tokio::test]
+async fn an_earlier_moment_gets_the_last_grants_even_of_a_keyspace_that_was_deleted() {
+    let fixture = Fixture::new().await;
+    let scopes = [(0, "*"), (ORDERS, "orders"), (USERS, "users")];
+    let grants = |principal: &str, count: usize| -> Vec<_> {
+        scopes[..count].iter().map(|(id, name)| reader(principal, scope(*id, name))).collect()
+    };
+    let base = |principal| Manifest { grants: grants(principal, 3), ..Manifest::default() };
+    let restored = async |expected: [(&str, &str); 3]| {
+        let flags = format!("--all --with-grants --at {}", fixture.hour(1) << 16);
+        fixture.restore(&flags).await.unwrap();
+        assert_eq!(fixture.grants.take(), expected.map(|(to, on)| Grant::new(to, Role::Read, on)));
+    };
+    fixture.add_base_with(1, Vec::new(), base("cert:1"));
+    fixture.add_base_with(2, Vec::new(), base("cert:2"));
+    restored(["*", "orders", "users"].map(|on| ("cert:2", on))).await;
+
+    // Each hour replaces all grants, and users is deleted after the fifth.
+    for hour in 3..10 {
+        let count = if hour <= 5 { 3 } else { 2 };
+        let grants = grants(&format!("cert:{hour}"), count);
+        let policy = v1::Policy { grants, ..Default::default() }.encode_to_vec().into();
+        fixture.add_delta(hour, State { policy, ..state(&scopes[1..count]) }, &[]).await;
+    }
+    restored([("cert:9", "*"), ("cert:9", "orders"), ("cert:5", "users")]).await;
+}
+
+#[tokio::test]
+async fn a_keyspace_that_still_exists_gets_no_grant_and_its_copy_the_present_ones() {
+    let fixture = Fixture::new().await;
+    let listed = fixture.client.admin().keyspaces().await.unwrap();
+    let id = listed.iter().find(|it| it.name == "then").unwrap().id;
+    let scopes = [scope(0, "*"), scope(id, "then"), scope(USERS, "users")];
+    let own = Manifest {
+        cluster_id: fixture.client.admin().cached_map().cluster_id,
+        keyspaces: vec![keyspace(id, "then")],
+        grants: scopes.map(|scope| reader("cert:old", scope)).into(),
+        ..Manifest::default()
+    };
+    fixture.add_base_with(1, vec![record(USERS, "a", "1")], own);
+    fixture.policy.borrow_mut().grants = vec![reader("cert:new", scope(id, "then"))];
+    fixture.restore("--all --in-place --with-grants").await.unwrap();
+    let of_deleted = Grant::new("cert:old", Role::Read, "users");
+    assert_eq!(fixture.grants.take(), [of_deleted], "users has another id now");
+    fixture.restore("-k then --as orders --with-grants").await.unwrap();
+    assert_eq!(fixture.grants.take(), [Grant::new("cert:new", Role::Read, "orders")]);
 }
 
 #[tokio::test]
