@@ -14,7 +14,7 @@ use crate::args::{Erase, Global};
 use crate::delete_range::{Summary, delete_prefix};
 use crate::encoding::{escape, hex};
 use crate::failure::{Exit, Failure};
-use crate::output::{Column, DAY_MS, Output, count_of, date};
+use crate::output::{Column, DAY_MS, Output, count_of, date, timestamp};
 use crate::{prompt, rings};
 
 use super::connection::{self, Connection, node_names};
@@ -32,6 +32,8 @@ struct ErasedView {
     dead_letters: Option<u64>,
     /// `None` if no node reported how soon it forgets.
     gone_by_ms: Option<u64>,
+    /// `None` if all backups are continuous, and so know of the erasure within seconds.
+    bases_due_ms: Option<u64>,
     unreached_nodes: Vec<NodeId>,
 }
 
@@ -80,13 +82,18 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         deleted,
         dead_letters,
         gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, history),
+        bases_due_ms: recorded.bases_due_ms,
         unreached_nodes: recorded.unreached_nodes,
     };
     output.item("Erased", &view, || {
         let letters = dead_letters.filter(|it| *it > 0).map(|it| count_of(it, "dead letter"));
         let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
         let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
-        format!("{}{letters}{}", view.deleted.text(), gone.unwrap_or_default())
+        let bases = view.bases_due_ms.map(|at| {
+            format!("; backups leave them out after their next base, due by {}", timestamp(at))
+        });
+        let (gone, bases) = (gone.unwrap_or_default(), bases.unwrap_or_default());
+        format!("{}{letters}{gone}{bases}", view.deleted.text())
     })?;
     if dead_letters.is_none() && wire.active_version < formats::SAFE_DEFAULTS {
         let what = "until the upgrade is finalized, dead letters may keep the erased values";

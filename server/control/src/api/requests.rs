@@ -1,15 +1,16 @@
 //! Passes each request to its handler.
 
 use bytes::Bytes;
-use coracle_proto::peer;
+use coracle_proto::peer::access_call::Kind as AccessCall;
 use coracle_proto::peer::backup_call::Kind as Call;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::peer::elastic::Kind as Asked;
 use coracle_proto::reason::Fault;
+use coracle_proto::{peer, v1};
 
 use crate::api::Api;
-use crate::reply::{decode, try_again, unknown_request};
+use crate::reply::{decode, encode, try_again, unknown_request};
 
 /// Returns whether a command is a request for the controller, and not for the agent of a node.
 pub(crate) fn is_request(command: &Kind) -> bool {
@@ -28,6 +29,15 @@ pub(crate) fn is_request(command: &Kind) -> bool {
 }
 
 impl Api<'_> {
+    /// Answers a request about access. An erasure also calls for bases, once it is recorded.
+    async fn handle_access_call(&self, call: peer::AccessCall) -> Result<Bytes, Fault> {
+        let answer = self.controller.access.handle_access_call(call.clone()).await?;
+        let Some(AccessCall::RecordErasure(body)) = call.kind else { return Ok(answer) };
+        let keyspace = decode::<v1::Erasure>(body)?.keyspace.unwrap_or_default();
+        let bases_due_ms = self.controller.backup.call_for_bases(keyspace.id).await?;
+        encode(&v1::RecordErasureResponse { bases_due_ms, ..decode(answer)? })
+    }
+
     /// Answers a command for which [`is_request`] holds.
     pub(crate) async fn answer(&self, request: Kind) -> Result<Bytes, Fault> {
         match request {
@@ -37,9 +47,7 @@ impl Api<'_> {
             Kind::DeleteKeyspace(body) => self.handle_delete_keyspace(body).await,
             Kind::SetReadReplicas(body) => self.handle_set_read_replicas(body).await,
             Kind::Elastic(request) => self.handle_admin(request).await,
-            Kind::AccessCall(call) => {
-                Box::pin(self.controller.access.handle_access_call(call)).await
-            }
+            Kind::AccessCall(call) => Box::pin(self.handle_access_call(call)).await,
             Kind::BackupCall(call) => self.handle_backup_call(call).await,
             Kind::Compare(peer::Compare { kind: Some(Step::Request(body)) }) => {
                 Box::pin(self.request_comparison(body)).await

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_backup::{BucketUrl, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Fault;
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, rings, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
 use prost::Message;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::chain;
 use super::jobs::{self, BACKOFF_MS_MAX, Failure, same_backup};
 use super::plan::{self, Selection};
-use super::record::{Backups, Entry};
+use super::record::{Backups, ERASURE_INTERVAL_MS, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
 use crate::publisher::PUBLISH_TIMEOUT;
@@ -29,9 +29,26 @@ const SLEEP_MS_MAX: u64 = 10_000;
 const NEEDED_PAUSE_MS: u64 = 60_000;
 
 impl BackupControl {
-    /// Waits until a scheduled backup's next base is due, and starts it.
+    /// Makes the backups of a keyspace's ring list an erasure that was just recorded. See
+    /// [`jobs::erased`].
+    pub(crate) async fn call_for_bases(&self, keyspace: u32) -> Result<u64, Fault> {
+        let map = self.records.load().await?.map;
+        let keyspace = map.keyspaces.iter().find(|it| it.id == keyspace);
+        let Some(keyspace) = keyspace.filter(|_| map.active_version >= formats::SAFE_DEFAULTS)
+        else {
+            return Ok(0);
+        };
+        let (ring, now_ms) = (rings::name(&map, keyspace.ring), self.records.now_ms());
+        self.change_backups(|backups| jobs::erased(backups, ring, now_ms)).await
+    }
+
+    /// Waits until the schedule or an erasure calls for the next base, and starts it.
     pub(super) async fn start_scheduled_base(&self, entry: &Entry) -> Result<(), Fault> {
-        self.sleep_until_ms(entry.next_ms, entry.settings.every_ms + BACKOFF_MS_MAX).await;
+        let interval_ms = match entry.settings.every_ms {
+            0 => ERASURE_INTERVAL_MS,
+            every_ms => every_ms,
+        };
+        self.sleep_until_ms(entry.next_base_ms().unwrap_or(0), interval_ms + BACKOFF_MS_MAX).await;
         self.start_next_base(entry).await
     }
 

@@ -31,8 +31,8 @@ pub(super) fn warnings(
 ) -> Vec<v1::NodeProblem> {
     let mut warnings = Vec::new();
     let live = || backups.entries.iter().filter(|(_, it)| !it.is_superseded());
+    warnings.extend(live().filter_map(|(_, entry)| late(entry, now_ms)));
     for (name, entry) in live().filter(|(_, it)| it.settings.every_ms > 0) {
-        warnings.extend(late(entry, now_ms));
         warnings.extend(partial(entry));
         warnings.extend(unverified(entry, unreadable.get(name), now_ms));
     }
@@ -100,6 +100,9 @@ fn late(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
         Some(_) => format!("the latest complete base of backup {name} is {age} old"),
         None => format!("backup {name} has no complete base after {age}"),
     };
+    if entry.erasures.due_ms != 0 {
+        detail += ", so a restore can bring back erased keys";
+    }
     if !entry.job.message.is_empty() {
         detail = format!("{detail}: {}", entry.job.message);
     }
@@ -244,6 +247,15 @@ mod tests {
         export(&metrics, &backups, &[]);
         let line = format!("restorable_timestamp_seconds{{backup=\"main\"}} {}", NOW / 1_000);
         assert!(metrics.render().contains(&line));
+    }
+
+    #[test]
+    fn a_base_that_an_erasure_calls_for_is_late_without_a_schedule_too() {
+        let mut backups = completed(0);
+        jobs::erased(&mut backups, "default", NOW);
+        assert!(names(&backups, 3 * HOUR_MS).is_empty());
+        let warning = warnings(&backups, &BTreeMap::new(), NOW + 4 * HOUR_MS).remove(0);
+        assert!(warning.detail.ends_with("can bring back erased keys"), "{warning:?}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use v1::OperationState;
 
-use super::record::{AttemptId, Backups, Entry};
+use super::record::{AttemptId, Backups, ERASURE_INTERVAL_MS, Entry};
 use super::settings::{ValidSettings, ring_name};
 use super::state::Progress;
 
@@ -34,6 +34,8 @@ pub(super) const BACKOFF_MS_MAX: u64 = 5 * 60 * 1_000;
 const AVOIDED_MAX: usize = 8;
 /// Maximum size of a recorded message. Beyond: truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
+/// Time from an erasure's record to the base that it calls for, in which its keys are deleted.
+const ERASURE_WAIT_MS: u64 = 10_000;
 /// Resolution of the time in the name of a series.
 pub(super) const NAME_STEP_MS: u64 = 1_000;
 
@@ -190,6 +192,37 @@ pub(super) fn start(entry: &mut Entry, id: u64, now_ms: u64) {
     (entry.has_checkpoints, entry.not_before_ms) = (false, 0);
     let every_ms = entry.settings.every_ms;
     entry.next_ms = if every_ms == 0 { 0 } else { now_ms + every_ms };
+    entry.erasures.next_due_ms = 0;
+    if entry.erasures.due_ms != 0 {
+        entry.erasures.began_ms = now_ms;
+    }
+}
+
+/// Makes a base due in each backup of a ring that has no deltas to list an erasure. Returns the time
+/// by which all begin; 0 if there is no such backup.
+pub(super) fn erased(backups: &mut Backups, ring: &str, now_ms: u64) -> u64 {
+    let mut latest_ms = 0;
+    for entry in backups.entries.values_mut().filter(|it| ring_name(&it.settings) == ring) {
+        let has_base = entry.complete.is_some() || entry.job.state() == OperationState::Done;
+        if entry.settings.continuous || entry.is_superseded() || !(has_base || entry.writes()) {
+            continue;
+        }
+        let (is_running, bases) = (entry.is_running(), &mut entry.erasures);
+        let allowed_ms = match bases.began_ms {
+            0 => 0,
+            began_ms => began_ms.min(now_ms) + ERASURE_INTERVAL_MS,
+        };
+        let due_ms = allowed_ms.max(now_ms + ERASURE_WAIT_MS);
+        if bases.due_ms == 0 {
+            bases.due_ms = due_ms;
+        }
+        // The controller may have read the erasures for this base's manifest already.
+        if is_running && bases.next_due_ms == 0 {
+            bases.next_due_ms = due_ms;
+        }
+        latest_ms = latest_ms.max(entry.next_base_ms().unwrap_or(0).max(now_ms));
+    }
+    latest_ms
 }
 
 fn running_job(id: u64, url: String, began_ms: u64, attempts: u32) -> v1::Job {
@@ -249,6 +282,7 @@ pub(super) fn complete(backups: &mut Backups, id: AttemptId, plan: &peer::BasePl
     (entry.encrypted, entry.prune_due, entry.failures) = (!plan.key_id.is_empty(), true, 0);
     entry.avoided.clear();
     entry.chain.bytes = 0;
+    entry.erasures.due_ms = std::mem::take(&mut entry.erasures.next_due_ms);
 }
 
 /// Ends an attempt. The job tries again after a pause, or fails if it has no attempt left.
@@ -298,7 +332,7 @@ pub(super) fn cancel(backups: &mut Backups, id: u64, now_ms: u64) -> Option<v1::
 pub(super) fn end(backups: &mut Backups, name: &str, now_ms: u64) -> Option<v1::Backup> {
     let mut entry = backups.entries.remove(name)?;
     interrupt(&mut entry, &mut backups.ended, &format!("backup {name} was ended"), now_ms);
-    entry.next_ms = 0;
+    (entry.next_ms, entry.erasures) = (0, peer::ErasureBases::default());
     let backup = entry.to_backup();
     if entry.marker.as_ref().is_some_and(|due| !due.series.is_empty()) {
         // A standby may now be promoted as a drill, which must not retire the cluster.

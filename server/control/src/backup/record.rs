@@ -13,6 +13,11 @@ use super::chain;
 
 /// Time beyond one and a half intervals after which a base is late. The half is for its upload.
 const LATE_GRACE_MS: u64 = 10 * 60_000;
+/// Minimum interval between the bases that erasures call for. Each is a full copy, so erasures
+/// within it wait for the same one.
+pub(super) const ERASURE_INTERVAL_MS: u64 = 6 * 3_600_000;
+/// Pause before such a base, after one that failed or was cancelled.
+const ERASURE_RETRY_MS: u64 = 5 * 60_000;
 
 /// The record of backups.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -51,6 +56,7 @@ pub(crate) struct Entry {
     pub chain: peer::DeltaChain,
     pub marker: Option<peer::DueMarker>,
     pub superseded_by: String,
+    pub erasures: peer::ErasureBases,
     /// Why the latest delta failed. It is not recorded.
     pub delta_error: String,
 }
@@ -172,12 +178,26 @@ impl Entry {
         self.settings.continuous.then(status)
     }
 
-    /// Returns the time after which the backup is late; `None` without a schedule.
+    /// Returns when the schedule or an erasure calls for the next base.
+    pub(crate) fn next_base_ms(&self) -> Option<u64> {
+        let peer::ErasureBases { due_ms, next_due_ms, .. } = self.erasures;
+        let for_erasures = match self.job.state() {
+            v1::OperationState::Running => (next_due_ms != 0).then_some(next_due_ms),
+            v1::OperationState::Done => (due_ms != 0).then_some(due_ms),
+            _ => (due_ms != 0).then(|| due_ms.max(self.job.ended_ms + ERASURE_RETRY_MS)),
+        };
+        let scheduled = (self.settings.every_ms > 0).then_some(self.next_ms);
+        scheduled.into_iter().chain(for_erasures.filter(|_| !self.is_superseded())).min()
+    }
+
+    /// Returns the time after which the backup is late; `None` if no base is due.
     pub(crate) fn late_after_ms(&self) -> Option<u64> {
         let (since_ms, every_ms) =
             (self.base_ms().unwrap_or(self.created_ms), self.settings.every_ms);
-        (every_ms > 0 && !self.is_superseded())
-            .then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS)
+        let scheduled = (every_ms > 0).then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS);
+        let due_ms = self.erasures.due_ms;
+        let for_erasures = (due_ms != 0).then_some(due_ms + ERASURE_INTERVAL_MS / 2);
+        scheduled.into_iter().chain(for_erasures).min().filter(|_| !self.is_superseded())
     }
 
     /// Returns the backup as operators see it.
@@ -187,7 +207,7 @@ impl Entry {
             created_ms: self.created_ms,
             latest: Some(self.job.clone()),
             complete: self.complete.clone(),
-            next_ms: self.next_ms,
+            next_ms: self.next_base_ms().unwrap_or(0),
             verified_ms: self.verified_ms,
             pruned_ms: self.pruned_ms,
             prune_error: self.prune_error.clone(),
@@ -198,8 +218,9 @@ impl Entry {
     }
 
     fn to_proto(&self) -> peer::BackupRecord {
+        let backup = v1::Backup { deltas: None, next_ms: self.next_ms, ..self.to_backup() };
         peer::BackupRecord {
-            backup: v1::Backup { deltas: None, ..self.to_backup() }.encode_to_vec().into(),
+            backup: backup.encode_to_vec().into(),
             asked: self.requests.clone(),
             has_checkpoints: self.has_checkpoints,
             failures: self.failures,
@@ -210,6 +231,7 @@ impl Entry {
             chain: self.settings.continuous.then(|| self.chain.clone()),
             marker: self.marker.clone(),
             superseded_by: self.superseded_by.clone(),
+            erasures: Some(self.erasures).filter(|it| *it != peer::ErasureBases::default()),
         }
     }
 
@@ -235,6 +257,7 @@ impl Entry {
             chain: record.chain.unwrap_or_default(),
             marker: record.marker,
             superseded_by: record.superseded_by,
+            erasures: record.erasures.unwrap_or_default(),
             delta_error: String::new(),
         })
     }

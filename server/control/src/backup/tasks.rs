@@ -25,6 +25,7 @@ enum Work {
     /// Starts the base that follows the job `after`.
     Schedule {
         after: u64,
+        at_ms: u64,
     },
     /// Starts that base early, because the deltas need it.
     Renew {
@@ -78,7 +79,7 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
             true if job.version == 0 => Some(Work::Begin(entry.attempt())),
             true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
             false if entry.needs_base() => Some(Work::Renew { after: job.id }),
-            false => (settings.every_ms > 0).then_some(Work::Schedule { after: job.id }),
+            false => entry.next_base_ms().map(|at_ms| Work::Schedule { after: job.id, at_ms }),
         };
         let (keep_ms, keep_monthly) = (settings.keep_ms, settings.keep_monthly);
         let prune = Work::Prune { keep_ms, keep_monthly, is_retry: !entry.prune_due };
@@ -221,7 +222,7 @@ mod tests {
         jobs::add_arcs(&mut backups, FIRST, 2, Totals { arcs: 1, ..Totals::default() });
         assert_eq!(works(&backups), [Work::Finish(FIRST), Work::Look]);
         jobs::complete(&mut backups, FIRST, &plan(), NOW);
-        let next = Work::Schedule { after: FIRST.job };
+        let next = Work::Schedule { after: FIRST.job, at_ms: NOW + 1_000 };
         let prune = |is_retry| Work::Prune { keep_ms: 5, keep_monthly: 0, is_retry };
         assert_eq!(works(&backups), [next, prune(false), Work::FollowVerifications, Work::Look]);
         let denied = Err("denied".to_owned());
@@ -236,6 +237,30 @@ mod tests {
         let mut backups = created(0);
         jobs::complete(&mut backups, FIRST, &plan(), NOW);
         assert_eq!(works(&backups), [Work::FollowVerifications]);
+    }
+
+    #[test]
+    fn a_thousand_erasures_share_a_base_and_a_running_one_does_not_count() {
+        let (mut backups, hour_ms) = (created(0), 3_600_000);
+        let finish = |backups: &mut Backups, job| {
+            jobs::complete(backups, AttemptId { job, attempt: 1 }, &plan(), NOW);
+            works(backups)[0]
+        };
+        assert_eq!(jobs::erased(&mut backups, "us", NOW), 0);
+        let soon_ms = jobs::erased(&mut backups, "default", NOW);
+        assert_eq!(soon_ms, NOW + 10_000);
+        assert_eq!(finish(&mut backups, 7), Work::Schedule { after: 7, at_ms: soon_ms });
+
+        jobs::start_next(&mut backups, 7, 8, soon_ms);
+        assert_eq!(finish(&mut backups, 8), Work::FollowVerifications);
+        let at_ms = soon_ms + 6 * hour_ms;
+        for second in 0..1_000 {
+            assert_eq!(jobs::erased(&mut backups, "default", soon_ms + second * 1_000), at_ms);
+        }
+        let backups = Backups::from_proto(backups.to_proto(), Default::default(), 0).unwrap();
+        assert_eq!(works(&backups)[0], Work::Schedule { after: 8, at_ms });
+        let shown = backups.entries["main"].to_backup();
+        assert_eq!((shown.next_ms, shown.late_after_ms), (at_ms, at_ms + 3 * hour_ms));
     }
 
     #[test]
