@@ -583,11 +583,11 @@ async fn repeated_keys_are_counted_and_only_bad_records_are_a_failure() {
     let state = bench.import(rows).await.unwrap();
     let text = "4 records in keyspace k, 2 of them with a repeated key (first on line 4); \
         read as csv; 0 keys got an expiry";
-    assert_eq!((describe(&state, "k").as_str(), verdict(&state)), (text, Ok(())));
+    assert_eq!((describe(&state, "k").as_str(), verdict(&state, false)), (text, Ok(())));
     assert_eq!(bench.keys().await, ["1.2E+15=d", "b=b"]);
 
     bench.options.on_bad = OnBad::Skip;
     let state = bench.import("{\"id\":1}\n{\"id\":2}\n").await.unwrap();
-    assert_eq!(verdict(&state).unwrap_err().exit, Exit::Failed);
-    assert_eq!(verdict(&bench.import("").await.unwrap()), Ok(()));
+    assert_eq!(verdict(&state, false).unwrap_err().exit, Exit::Failed);
+    assert_eq!(verdict(&bench.import("").await.unwrap(), false), Ok(()));
 }
