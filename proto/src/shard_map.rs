@@ -246,7 +246,7 @@ impl ShardMap {
         self.is_held = is_held;
     }
 
-    /// Returns whether the cluster has a continuous backup.
+    /// Returns whether the cluster has a backup of any kind.
     pub fn has_deltas(&self) -> bool {
         self.has_deltas
     }

@@ -50,8 +50,8 @@ pub struct BackupSettings {
     pub continuous: bool,
     /// The name of the ring whose keyspaces it copies; empty means `default`.
     pub ring: String,
-    /// Whether an encrypted cluster may begin the backup without a key, which it otherwise refuses.
-    /// The cluster does not record this, because a plain backup that exists goes on.
+    /// Whether an encrypted cluster may begin the backup without a key, or an encrypted backup go on
+    /// without one. The cluster does not record this, because a plain backup that exists goes on.
     pub accept_plain: bool,
 }
 
