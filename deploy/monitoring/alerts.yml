@@ -482,6 +482,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Others can pose as a node, in plain text or with a certificate from a client CA."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#insecure"
+      - alert: CoracleGrantsIgnored
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="grants_ignored"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: grants_ignored
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The nodes require TLS, but the access mode lets every credential use all data."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#grants_ignored"
       - alert: CoracleNotEncrypted
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="not_encrypted"}[2m])) > 0
         for: 30m

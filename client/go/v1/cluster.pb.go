@@ -926,7 +926,7 @@ type ShardMap struct {
 	// one. Other rings need version 6, and only a call with the header `coracle-rings` learns of them
 	// and of their shards, keyspaces and nodes.
 	Rings []*Ring `protobuf:"bytes,17,rep,name=rings,proto3" json:"rings,omitempty"`
-	// Whether the cluster has a continuous backup. A node that starts then serves only once the
+	// Whether the cluster has a backup of any kind. A node that starts then serves only once the
 	// controller has looked there for a cluster that has taken over.
 	HasDeltas bool `protobuf:"varint,18,opt,name=has_deltas,json=hasDeltas,proto3" json:"has_deltas,omitempty"`
 	// Whether init chose the number of shards. Set only in the plan that nodes exchange during init.

@@ -3766,7 +3766,7 @@ pub struct ShardMap {
     /// and of their shards, keyspaces and nodes.
     #[prost(message, repeated, tag = "17")]
     pub rings: ::prost::alloc::vec::Vec<Ring>,
-    /// Whether the cluster has a continuous backup. A node that starts then serves only once the
+    /// Whether the cluster has a backup of any kind. A node that starts then serves only once the
     /// controller has looked there for a cluster that has taken over.
     #[prost(bool, tag = "18")]
     pub has_deltas: bool,
@@ -10166,7 +10166,8 @@ pub mod access_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Changes the policy, and waits until every reachable node applies it. Idempotent. Needs ADMIN:
-        /// on the keyspace or prefix concerned, otherwise on all keyspaces.
+        /// on the keyspace or prefix concerned, otherwise on all keyspaces. Any administrator may repeat a
+        /// revoked key or an audit rule that is in force, as a restore does.
         pub async fn change_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangePolicyRequest>,
@@ -10241,7 +10242,8 @@ pub mod access_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AccessService", "GetUsage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it. The
+        /// node deletes its dead letters for a caller that may not.
         pub async fn record_erasure(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordErasureRequest>,
@@ -10315,7 +10317,8 @@ pub mod access_service_server {
             tonic::Status,
         >;
         /// Changes the policy, and waits until every reachable node applies it. Idempotent. Needs ADMIN:
-        /// on the keyspace or prefix concerned, otherwise on all keyspaces.
+        /// on the keyspace or prefix concerned, otherwise on all keyspaces. Any administrator may repeat a
+        /// revoked key or an audit rule that is in force, as a restore does.
         async fn change_policy(
             &self,
             request: tonic::Request<super::ChangePolicyRequest>,
@@ -10336,7 +10339,8 @@ pub mod access_service_server {
             tonic::Response<super::GetUsageResponse>,
             tonic::Status,
         >;
-        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it. The
+        /// node deletes its dead letters for a caller that may not.
         async fn record_erasure(
             &self,
             request: tonic::Request<super::RecordErasureRequest>,
@@ -10820,7 +10824,7 @@ pub struct Backup {
     /// Why the latest pruning failed; empty if it did not.
     #[prost(string, tag = "8")]
     pub prune_error: ::prost::alloc::string::String,
-    /// Whether the latest complete base is encrypted.
+    /// Whether the backup is encrypted.
     #[prost(bool, tag = "9")]
     pub encrypted: bool,
     /// The time after which the backup is late, unless another base completes; 0 if none is due.
@@ -10843,8 +10847,8 @@ pub struct CreateBackupRequest {
     /// so that a client that does not know the setting keeps it.
     #[prost(bool, tag = "3")]
     pub sets_continuous: bool,
-    /// Whether nodes with encrypted data directories may begin a backup without `backup.keys`.
-    /// Otherwise the request fails with CONFLICT.
+    /// Whether nodes with encrypted data directories may begin a backup without `backup.keys`, and an
+    /// encrypted backup may go on without them. Otherwise the request fails with CONFLICT.
     #[prost(bool, tag = "4")]
     pub accept_plain: bool,
 }
