@@ -25,12 +25,12 @@ jobs:
       volumes: [/tmp]
     timeout-minutes: 95
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       # Caches the downloaded tools and crate sources. Restoring the target directory would take
       # as long as building it.
-      - uses: actions/cache@v4
+      - uses: actions/cache@v5
         with:
           path: |
             ~/.cache/coracle/tools

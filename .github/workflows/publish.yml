@@ -27,12 +27,12 @@ jobs:
       # For GitHub's own registry of images.
       packages: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       # Trusted publishing needs npm 11.5.1, which Debian and Node.js 22 lack.
       - if: matrix.environment == 'npm'
-        uses: actions/setup-node@v4
+        uses: actions/setup-node@v6
         with:
           node-version: 24
       - run: ./x package download --tag="$GITHUB_REF_NAME"

@@ -28,13 +28,13 @@ jobs:
     # It builds this release, the one before and the load generator, without a cache.
     timeout-minutes: 360
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # The checks upgrade from the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
       - run: ./x package build pack check source --container --tag="$TAG"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: glibc-${{ matrix.runner }}
           path: dist
@@ -49,15 +49,15 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: glibc-${{ matrix.runner }}
           path: ${{ runner.temp }}/glibc
       - run: python3 -B deploy/package alpine --from "$RUNNER_TEMP/glibc"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: musl-${{ matrix.runner }}
           path: dist
@@ -71,11 +71,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: python3 -B deploy/package --only wheel,npm
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.runner }}
           path: dist
@@ -90,15 +90,15 @@ jobs:
     env:
       REPOSITORY: ${{ github.server_url }}/${{ github.repository }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           pattern: "{glibc,musl,macos}-*"
           path: parts
       - run: ./x package merge proxy --tag="$TAG" --repository="$REPOSITORY" --from parts/*
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: release
           path: dist
@@ -112,10 +112,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: release
           path: dist

@@ -22,14 +22,14 @@ jobs:
     # It builds this release and the one before first.
     timeout-minutes: 210
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # The part `upgrade` builds the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
       - run: ./x soak --dir /tmp/soak
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: logs
           path: /tmp/soak/**/*.log
@@ -39,7 +39,7 @@ jobs:
       image: rust:bookworm
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # The Rust client is compared with the commit of the release before.
           fetch-depth: 0
