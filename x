@@ -349,6 +349,7 @@ test_clients() {
   suite "client/go's driver" client/go/check driver
   suite "clients under faults" "$out/coracle-jepsen" clients --quick
   suite "live poll" check_poll
+  suite "live poll's page" check_poll_page
   suite client/go client/go/check test
   suite client/python env -C client/python .venv/bin/python -B -m pytest -q -p no:cacheprovider
   suite client/node env -C client/node npm test --silent
@@ -362,6 +363,12 @@ check_poll() {
   (($#)) || set -- -- --faults kill
   prepare_poll && PYTHONPATH=$PWD/client/python \
     "$out/coracle-jepsen" test "${@:2}" -- "$poll_python" -B docs/poll/check.py "${own[@]}"
+}
+
+# Uses the example application in the browser of the console's tests.
+check_poll_page() {
+  prepare_poll &&
+    PYTHONPATH=$PWD/client/python POLL_PYTHON=$poll_python check_console test browser/poll.js
 }
 
 # Runs the Rust tests that the first two tiers shorten or skip, and those of RocksDB.

@@ -115,6 +115,7 @@ class User:
     def call(self, method: str, path: str, **fields: object) -> Answer:
         """Sends a request, and repeats it while the answer is 503."""
         headers = {"Content-Type": "application/json", "Cookie": self.cookie}
+        headers["Idempotency-Key"] = secrets.token_hex(16)
         deadline, was_repeated = time.monotonic() + DEADLINE_SECONDS, False
         while True:
             with connect() as connection:

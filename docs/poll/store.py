@@ -19,6 +19,8 @@ SESSION_SECONDS = int(os.environ.get("POLL_SESSION_SECONDS", "86400"))
 # The votes and new polls that a user may try in one window. Further ones are refused.
 TRIES_MAX = 10
 WINDOW_SECONDS = 60
+# The time in which a repeated request creates no second poll.
+REQUEST_SECONDS = 3600
 # The polls on the page. Older ones remain, under their links.
 LISTED_MAX = 10
 
@@ -90,10 +92,21 @@ async def count_try(user: str) -> int:
     return max(1, math.ceil((tries.expires_at_ms or 0) / 1000 - time.time()))
 
 
-async def create_poll(poll: Poll) -> str:
-    """Stores a poll, and returns its id. Ids sort by time."""
+async def create_poll(poll: Poll, user: str, idempotency_key: str) -> str:
+    """Stores a poll, and returns its id. Ids sort by time.
+
+    A repeated request has the same idempotency key, and gets the id of the first.
+    """
+    request = key("request", user, idempotency_key)
     poll_id = f"{int(time.time())}-{secrets.token_hex(8)}"
-    await records.put(key("poll", poll_id), poll.model_dump_json())
+    writes = [
+        Put(request, poll_id, if_absent=True, ttl=REQUEST_SECONDS),
+        Put(key("poll", poll_id), poll.model_dump_json()),
+    ]
+    while not (await records.batch(writes)).applied:
+        # The key may have expired since.
+        if first := await records.get(request):
+            return first.text
     return poll_id
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import store
 from coracle_kv import CoracleError
-from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Response
+from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
 from fastapi.staticfiles import StaticFiles
@@ -18,6 +18,13 @@ from store import Ballot, Poll, Text
 
 # The receipts that a process issues at once. Further ones wait in the queue.
 WORKERS = 4
+# What a user is told about an invalid field.
+RULES = {
+    "name": "A name has 1 to 100 characters.",
+    "question": "A question has 1 to 100 characters.",
+    "options": "Give 2 to 10 options, of at most 100 characters each.",
+    "idempotency-key": "Send the header Idempotency-Key, with a random text for each new poll.",
+}
 
 
 @contextlib.asynccontextmanager
@@ -44,7 +51,9 @@ async def unavailable(_: Request, error: CoracleError) -> Response:
 
 @app.exception_handler(RequestValidationError)
 async def invalid(_: Request, error: RequestValidationError) -> Response:
-    return JSONResponse({"detail": error.errors()[0]["msg"]}, 422)
+    place = error.errors()[0]["loc"]
+    rule = next((RULES[field] for field in place if field in RULES), "The request is not valid.")
+    return JSONResponse({"detail": rule}, 422)
 
 
 async def signed_in(poll_session: Annotated[str, Cookie()] = "") -> str:
@@ -92,8 +101,10 @@ async def list_polls() -> list[tuple[str, Poll]]:
 
 
 @app.post("/polls", status_code=201)
-async def create_poll(poll: Poll, _: LimitedUser) -> str:
-    return await store.create_poll(poll)
+async def create_poll(
+    poll: Poll, user: LimitedUser, idempotency_key: Annotated[Text, Header()]
+) -> str:
+    return await store.create_poll(poll, user, idempotency_key)
 
 
 @app.get("/polls/{poll_id}")
