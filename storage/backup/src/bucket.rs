@@ -16,7 +16,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The slowest transfer that meets its deadline. It gives a file of 16 MiB almost five minutes.
-const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+pub(crate) const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 
 /// The objects below one URL. Names are relative to it, with `/` between folders. Every call ends
 /// within a deadline, and none blocks the caller's thread.

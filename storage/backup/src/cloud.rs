@@ -1,5 +1,6 @@
 //! Reaches S3, GCS and Azure through `object_store`.
 
+mod transport;
 mod settings;
 mod errors;
 #[cfg(test)]
@@ -10,14 +11,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt};
 use object_store::path::Path;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreExt};
+use object_store::{ClientOptions, GetResult, ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 
 use self::errors::classify;
 use self::settings::Variables;
+use self::transport::SILENCE_MAX;
 use crate::bucket::{
     Bucket, CALL_TIMEOUT, LIST_TIMEOUT, Listing, accept_repetition, check_size, folder_name,
     transfer_timeout, within,
@@ -171,10 +173,19 @@ impl Bucket for Cloud {
     fn get<'a>(&'a self, name: &'a str, bytes_max: u64) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let key = self.object_key(name)?;
-            let answer = self.call(name, CALL_TIMEOUT, self.store.get(&key)).await?;
-            let size = answer.meta.size;
-            check_size(&self.url.object(name), size, bytes_max)?;
-            self.call(name, transfer_timeout(size), answer.bytes()).await
+            let mut silence = SILENCE_MAX;
+            loop {
+                let answer = self.call(name, CALL_TIMEOUT, self.store.get(&key)).await?;
+                let size = answer.meta.size;
+                check_size(&self.url.object(name), size, bytes_max)?;
+                // The last attempt has only its deadline.
+                let body =
+                    receive(answer, if silence < CALL_TIMEOUT { silence } else { Duration::MAX });
+                match self.call(name, transfer_timeout(size), body).await? {
+                    Some(bytes) => return Ok(bytes),
+                    None => silence *= 2,
+                }
+            }
         })
     }
 
@@ -199,7 +210,16 @@ impl Bucket for Cloud {
     fn size<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<u64>, Error>> {
         Box::pin(async move {
             let key = self.object_key(name)?;
-            match self.call(name, CALL_TIMEOUT, self.store.head(&key)).await {
+            let measure = async {
+                match self.store.head(&key).await {
+                    // The answer to a HEAD has no body, and so no code of the store.
+                    Err(object_store::Error::NotFound { .. }) => {
+                        Ok(self.store.get(&key).await?.meta)
+                    }
+                    result => result,
+                }
+            };
+            match self.call(name, CALL_TIMEOUT, measure).await {
                 Err(Error::Missing { .. }) => Ok(None),
                 result => result.map(|object| Some(object.size)),
             }
@@ -215,6 +235,17 @@ impl Bucket for Cloud {
             }
         })
     }
+}
+
+/// Receives the body of an object. Returns `None` if it stalls for `silence`.
+async fn receive(answer: GetResult, silence: Duration) -> object_store::Result<Option<Bytes>> {
+    let mut bytes = Vec::with_capacity(answer.meta.size as usize);
+    let mut chunks = answer.into_stream();
+    while let Ok(chunk) = tokio::time::timeout(silence, chunks.next()).await {
+        let Some(chunk) = chunk else { return Ok(Some(bytes.into())) };
+        bytes.extend_from_slice(&chunk?);
+    }
+    Ok(None)
 }
 
 /// Polls a put for the first time on a blocking thread. That poll hashes the payload for S3's

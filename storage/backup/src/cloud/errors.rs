@@ -1,9 +1,12 @@
 //! Turns the errors of `object_store` into short causes and what the caller must do.
 //!
-//! `object_store` exposes a response's status and body only as text. The tests against mock
-//! servers fail if that text changes.
+//! `object_store` gives only text for a redirect, for the source of credentials and for a part of an
+//! Azure batch. The tests against mock servers fail if that text changes.
 
 use std::error::Error as StdError;
+use std::iter::successors;
+
+use object_store::RetryError;
 
 use super::settings::Variables;
 use crate::error::Error;
@@ -16,9 +19,23 @@ pub(super) const NO_BUCKET: &str =
 
 const ARCHIVED: &str = "(it is archived: bring it back to an online storage class first)";
 
-/// Codes of refusals that a retry may overcome. The last three come with status 409, which Azure
-/// also gives for what lasts: archived and immutable objects.
-const TRANSIENT_CODES: [&str; 6] = [
+const NOT_THE_STORE: &str =
+    "(the answer is not the store's own: check the endpoint and any gateway)";
+
+/// Codes with which a store says that it lacks an object. A gateway without a route answers 404
+/// too, so the status proves nothing.
+const MISSING_CODES: [&str; 2] = ["NoSuchKey", "BlobNotFound"];
+
+/// Codes of refusals that a retry may overcome, besides those with `Throttl`. The last three come
+/// with status 409, which Azure also gives for what lasts: archived and immutable objects.
+const TRANSIENT_CODES: [&str; 13] = [
+    "SlowDown",
+    "RequestLimitExceeded",
+    "BandwidthLimitExceeded",
+    "TooManyRequestsException",
+    "PriorRequestNotComplete",
+    "IDPCommunicationError",
+    "RequestTimeoutException",
     "RequestTimeout",
     "IncompleteBody",
     "BadDigest",
@@ -47,30 +64,36 @@ pub(super) fn classify(
         let why = "the bucket is in another region: set AWS_REGION".to_owned();
         return Error::Denied { object, why };
     }
-    let code = element(&text, "Code");
+    let response = causes(error).find_map(|cause| cause.downcast_ref::<RetryError>());
+    let body = variables.redact(response.and_then(RetryError::body).unwrap_or_default());
+    let code = element(&body, "Code");
     // The answer to an Azure delete has no code.
     if matches!(code, Some("NoSuchBucket" | "ContainerNotFound"))
         || text.contains("container does not exist")
     {
         return Error::Denied { object, why: NO_BUCKET.to_owned() };
     }
-    if matches!(error, object_store::Error::NotFound { .. }) {
+    let in_batch = batch_status(&text).filter(|_| response.is_none());
+    if code.is_some_and(|code| MISSING_CODES.contains(&code)) || in_batch == Some(404) {
         return Error::Missing { object };
     }
-    let Some(status) = status(&text) else {
-        return Error::Unavailable { object, why: shorten(&variables.redact(&root_cause(error))) };
+    let Some(status) = response.and_then(RetryError::status).map(u16::from).or(in_batch) else {
+        // Outer errors repeat the address. The innermost says, for example, "Connection refused".
+        let cause = causes(error).last().map(ToString::to_string).unwrap_or_default();
+        return Error::Unavailable { object, why: shorten(&variables.redact(&cause)) };
     };
     // The body's other elements can repeat the request's credentials.
-    let message = element(&text, "Message").or_else(|| batch_reason(&text));
+    let message = element(&body, "Message").or_else(|| batch_reason(&text));
     let details = [code, message].into_iter().flatten();
     let why = shorten(&details.fold(label(status), |why, more| why + ": " + more));
     let why = if status == 403 { format!("{why}{hint}") } else { why };
     let why = match code {
         Some("BlobArchived" | "InvalidObjectState") => format!("{why} {ARCHIVED}"),
+        None if status == 404 => format!("{why} {NOT_THE_STORE}"),
         _ => why,
     };
-    let is_transient = matches!(status, 408 | 429 | 500 | 502..)
-        || code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
+    let is_transient = matches!(status, 404 | 408 | 429 | 500 | 502..)
+        || code.is_some_and(|code| TRANSIENT_CODES.contains(&code) || code.contains("Throttl"));
     if is_transient { Error::Unavailable { object, why } } else { Error::Denied { object, why } }
 }
 
@@ -84,9 +107,9 @@ fn label(status: u16) -> String {
     format!("HTTP {status}")
 }
 
-/// Finds the HTTP status of a response, or of a part of an Azure batch.
-fn status(text: &str) -> Option<u16> {
-    let (_, rest) = text.split_once("status code: ").or_else(|| text.split_once("(code: "))?;
+/// Finds the HTTP status of a part of an Azure batch.
+fn batch_status(text: &str) -> Option<u16> {
+    let (_, rest) = text.split_once("(code: ")?;
     rest.get(..3)?.parse().ok()
 }
 
@@ -102,13 +125,9 @@ fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     rest.split(['<', '\n']).next().filter(|line| !line.is_empty())
 }
 
-/// Returns the innermost error, such as "Connection refused". Outer ones repeat the address.
-fn root_cause(error: &object_store::Error) -> String {
-    let mut cause: &dyn StdError = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
+/// Returns an error and its sources, from the outside in.
+fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    successors(Some(error as &dyn StdError), |&cause| cause.source())
 }
 
 fn shorten(cause: &str) -> String {

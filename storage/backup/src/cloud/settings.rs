@@ -12,11 +12,12 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
 
+use super::transport::Connector;
 use crate::url::{BucketUrl, Scheme};
 
-/// Retries within one call. Callers retry longer outages and can report them meanwhile.
+/// Retries within one call. `Retrying` outlasts longer outages, and nodes report them meanwhile.
 const RETRY: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(100),
@@ -125,6 +126,15 @@ impl Variables {
         Ok(settings)
     }
 
+    /// Reads the certificates that S3's client trusts besides those of the system.
+    fn authorities(&self) -> Result<Vec<Certificate>, String> {
+        let Some(path) = self.0.get("AWS_CA_BUNDLE") else { return Ok(Vec::new()) };
+        let pem =
+            std::fs::read(path).map_err(|error| format!("cannot read AWS_CA_BUNDLE: {error}"))?;
+        let certificates = Certificate::from_pem_bundle(&pem).ok().filter(|all| !all.is_empty());
+        certificates.ok_or_else(|| "AWS_CA_BUNDLE must name a file of PEM certificates".to_owned())
+    }
+
     /// Parses the first of these variables that is set.
     fn endpoint(&self, names: &[&str]) -> Result<Option<Endpoint<'_>>, String> {
         let Some((name, value)) = names.iter().find_map(|name| self.0.get_key_value(*name)) else {
@@ -197,6 +207,8 @@ fn s3(
     options: ClientOptions,
 ) -> Result<Arc<dyn ObjectStore>, String> {
     let endpoint = variables.endpoint(&S3_ENDPOINTS)?;
+    let options =
+        variables.authorities()?.into_iter().fold(options, ClientOptions::with_root_certificate);
     // Some S3-compatible servers lack bulk deletes.
     let mut builder = AmazonS3Builder::new()
         .with_client_options(options_for(endpoint.as_ref(), options))
@@ -227,7 +239,9 @@ fn s3(
         };
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, address);
     }
-    finish(builder.with_bucket_name(bucket).with_retry(RETRY).build())
+    finish(
+        builder.with_bucket_name(bucket).with_retry(RETRY).with_http_connector(Connector).build(),
+    )
 }
 
 fn gcs(
@@ -236,15 +250,19 @@ fn gcs(
     options: ClientOptions,
 ) -> Result<Arc<dyn ObjectStore>, String> {
     let endpoint = variables.endpoint(&["GOOGLE_BASE_URL"])?;
+    // A bulk delete goes to another API, whose answers have no codes.
     let mut builder = GoogleCloudStorageBuilder::new()
-        .with_client_options(options_for(endpoint.as_ref(), options));
+        .with_client_options(options_for(endpoint.as_ref(), options))
+        .with_disable_bulk_delete(true);
     for (key, value) in variables.settings::<GoogleConfigKey>("GOOGLE_")? {
         builder = builder.with_config(key, value);
     }
     if let Some(endpoint) = endpoint {
         builder = builder.with_config(GoogleConfigKey::BaseUrl, endpoint.url());
     }
-    finish(builder.with_bucket_name(bucket).with_retry(RETRY).build())
+    finish(
+        builder.with_bucket_name(bucket).with_retry(RETRY).with_http_connector(Connector).build(),
+    )
 }
 
 fn azure(
@@ -264,7 +282,13 @@ fn azure(
     if let Some(endpoint) = endpoint {
         builder = builder.with_endpoint(endpoint.url());
     }
-    finish(builder.with_container_name(container).with_retry(RETRY).build())
+    finish(
+        builder
+            .with_container_name(container)
+            .with_retry(RETRY)
+            .with_http_connector(Connector)
+            .build(),
+    )
 }
 
 fn finish(built: object_store::Result<impl ObjectStore>) -> Result<Arc<dyn ObjectStore>, String> {

@@ -5,9 +5,11 @@
 
 use std::collections::VecDeque;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use futures_util::stream;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
@@ -15,6 +17,13 @@ use super::*;
 
 const SECRET: &str = "c2VjcmV0LXNlY3JldA==";
 const MODIFIED: &str = "Sat, 26 Dec 2026 01:30:00 GMT";
+
+/// In place of a status: the mock never answers.
+const SILENT: u16 = 0;
+/// Likewise: it sends a part of the body, and then nothing.
+const STALLED: u16 = 1;
+/// Likewise: it answers 200, but later than the client repeats the request.
+const SLOW: u16 = 2;
 
 /// A request as the mock received it.
 struct Seen {
@@ -47,9 +56,8 @@ async fn serve(State(script): State<Arc<Mutex<Script>>>, request: Request) -> Re
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
     let line = format!("{} {}", parts.method, parts.uri.path_and_query().unwrap());
-    let mut script = script.lock();
-    script.seen.push(Seen { line, headers: parts.headers, body });
-    let (status, body) = script.answers.pop_front().unwrap_or((200, String::new()));
+    script.lock().seen.push(Seen { line, headers: parts.headers, body });
+    let (status, body) = script.lock().answers.pop_front().unwrap_or((200, String::new()));
     let length = body.len().to_string();
     let headers = [
         ("etag", "\"1\""),
@@ -57,7 +65,18 @@ async fn serve(State(script): State<Arc<Mutex<Script>>>, request: Request) -> Re
         ("content-length", length.as_str()),
         ("content-type", "multipart/mixed; boundary=part"),
     ];
-    (StatusCode::from_u16(status).unwrap(), headers, body).into_response()
+    match status {
+        SILENT => std::future::pending().await,
+        STALLED => {
+            let start = stream::iter([Ok::<_, std::io::Error>(body[..1].to_owned())]);
+            (headers, Body::from_stream(start.chain(stream::pending()))).into_response()
+        }
+        SLOW => {
+            tokio::time::sleep(SILENCE_MAX + Duration::from_secs(1)).await;
+            (headers, body).into_response()
+        }
+        _ => (StatusCode::from_u16(status).unwrap(), headers, body).into_response(),
+    }
 }
 
 impl Mock {
@@ -293,17 +312,78 @@ async fn a_conflict_is_judged_by_its_code() {
 }
 
 #[test]
-fn a_refusal_says_that_a_profile_is_ignored() {
-    let has_hint = |object: &str, text: &str, names: &[&str]| {
+fn a_lack_of_credentials_says_that_a_profile_is_ignored() {
+    let has_hint = |object: &str, names: &[&str]| {
         let variables = Variables::new(names.iter().map(|it| ((*it).to_owned(), "x".to_owned())));
-        let error = object_store::Error::Generic { store: "S3", source: text.into() };
+        let source = "PUT /latest/api/token - status code: 404".into();
+        let error = object_store::Error::Generic { store: "S3", source };
         classify(object.to_owned(), &error, &variables).to_string().contains("AWS_PROFILE")
     };
-    for text in ["status code: 403 Forbidden", "PUT /latest/api/token - status code: 404"] {
-        assert!(has_hint("s3://bk/a", text, &["AWS_PROFILE"]), "{text}");
-        assert!(!has_hint("s3://bk/a", text, &["AWS_PROFILE", "AWS_ACCESS_KEY_ID"]), "{text}");
-        assert!(!has_hint("gs://bk/a", text, &["AWS_PROFILE"]), "{text}");
+    assert!(has_hint("s3://bk/a", &["AWS_PROFILE"]));
+    assert!(!has_hint("s3://bk/a", &["AWS_PROFILE", "AWS_ACCESS_KEY_ID"]));
+    assert!(!has_hint("gs://bk/a", &["AWS_PROFILE"]));
+}
+
+#[tokio::test]
+async fn only_the_store_can_say_that_an_object_is_missing() {
+    let mock = Mock::start().await;
+    let is_outage = |error: Option<Error>| matches!(error, Some(Error::Unavailable { .. }));
+    for url in ["s3://bk", "gs://bk", "az://bk"] {
+        let bucket = mock.open(url);
+        (0..6).for_each(|_| mock.answer(404, "404 page not found"));
+        assert!(is_outage(bucket.get("a", 9).await.err()), "{url}");
+        assert!(is_outage(bucket.size("a").await.err()), "{url}");
+        assert!(is_outage(bucket.put("a", Bytes::new()).await.err()), "{url}");
+        assert!(is_outage(bucket.list("a").await.err()), "{url}");
+        assert!(is_outage(bucket.delete("a").await.err()), "{url}");
+        mock.answer(200, "<html><body>Back soon</body></html>");
+        assert!(is_outage(bucket.list("a").await.err()), "{url}");
+        mock.answer(404, "");
+        mock.answer(200, "data");
+        assert_eq!(bucket.size("a").await, Ok(Some(4)));
     }
+}
+
+#[tokio::test]
+async fn a_silent_request_is_repeated_and_a_slow_one_still_counts() {
+    let read = async |statuses: [u16; 2]| {
+        let mock = Mock::start().await;
+        statuses.into_iter().for_each(|status| mock.answer(status, "data"));
+        assert_eq!(mock.open("s3://bk").get("a", 4).await.unwrap(), "data");
+        assert_eq!(mock.take().len(), 2);
+    };
+    let write = async {
+        let mock = Mock::start().await;
+        let (bucket, file) = (mock.open("s3://bk"), Bytes::from(vec![7_u8; 4 << 20]));
+        bucket.put("a", file.clone()).await.unwrap();
+        mock.answer(SILENT, "");
+        bucket.put("b", file).await.unwrap();
+        assert_eq!(mock.take().len(), 3);
+    };
+    let all = async {
+        tokio::join!(read([SILENT, 200]), read([STALLED, 200]), read([SLOW, SILENT]), write)
+    };
+    tokio::time::timeout(CALL_TIMEOUT - SILENCE_MAX, all).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_listing_leaves_out_names_that_are_no_paths() {
+    let mock = Mock::start().await;
+    let object = |key: &str| {
+        let time = "<LastModified>2026-12-26T01:30:00Z</LastModified>";
+        format!("<Contents><Key>p/a/{key}</Key><Size>1</Size>{time}</Contents>")
+    };
+    let objects = ["..", "x&#xA;", "x&#13;", "x\ty", "it&#39;s"].map(object).concat();
+    let strays = format!("{objects}<CommonPrefixes><Prefix>p/a//</Prefix></CommonPrefixes>");
+    mock.answer(200, &s3_listing().replace("<CommonPrefixes>", &(strays + "<CommonPrefixes>")));
+    let objects = vec![("b".into(), 4), ("it's".into(), 1)];
+    let expected = Listing { folders: vec!["c".into()], objects };
+    assert_eq!(mock.open("s3://bk/p").list("a").await, Ok(expected));
+
+    let folders = ["", "c"].map(|it| format!("<BlobPrefix><Name>a/{it}/</Name></BlobPrefix>"));
+    let blobs = format!("<Blobs>{}</Blobs>", folders.concat());
+    mock.answer(200, &format!("<EnumerationResults>{blobs}</EnumerationResults>"));
+    assert_eq!(mock.open("az://bk").list("a").await.unwrap().folders, ["c"]);
 }
 
 #[tokio::test]
@@ -317,7 +397,7 @@ async fn a_missing_bucket_is_not_a_missing_object() {
         let (bucket, object) = (mock.open(url), format!("{url}/a"));
         mock.refuse(404, no_object);
         assert_eq!(bucket.get("a", 9).await, Err(Error::Missing { object: object.clone() }));
-        mock.refuse(404, no_object);
+        (0..2).for_each(|_| mock.refuse(404, no_object));
         assert_eq!(bucket.size("a").await, Ok(None));
 
         let denied = Some(Error::Denied { object, why: errors::NO_BUCKET.to_owned() });
@@ -337,8 +417,10 @@ async fn causes_are_short_and_hold_no_secret() {
     mock.refuse(403, "AccessDenied");
     let why = "HTTP 403: AccessDenied: No, $AWS_SECRET_ACCESS_KEY.".to_owned();
     assert_eq!(bucket.list("a").await, Err(Error::Denied { object, why }));
-    mock.refuse(400, "RequestTimeout");
-    assert!(matches!(bucket.put("a", Bytes::new()).await, Err(Error::Unavailable { .. })));
+    for code in ["RequestTimeout", "Throttling", "IDPCommunicationError"] {
+        mock.refuse(400, code);
+        assert!(matches!(bucket.put("a", Bytes::new()).await, Err(Error::Unavailable { .. })));
+    }
     mock.answer(301, "");
     assert!(bucket.get("a", 9).await.unwrap_err().to_string().contains("set AWS_REGION"));
     mock.answer(200, "too long");
@@ -350,7 +432,6 @@ async fn causes_are_short_and_hold_no_secret() {
 fn failures_without_an_answer_from_the_bucket_may_pass() {
     for (text, cause) in [
         ("Connection refused", "Connection refused"),
-        ("Server returned non-2xx status code: 503 Service Unavailable: ", "HTTP 503"),
         ("PUT /latest/api/token - status code: 404 Not Found", "no credentials"),
     ] {
         let error = object_store::Error::Generic { store: "S3", source: text.into() };
@@ -369,6 +450,8 @@ async fn a_malformed_variable_is_named_without_its_value() {
         ("s3://bk", "AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
         ("s3://bk", "AWS_SESSION_TOKEN", "hidden\nmore"),
         ("s3://bk", "AWS_REGION", "eu north"),
+        ("s3://bk", "AWS_CA_BUNDLE", "/dev/null"),
+        ("s3://bk", "AWS_CA_BUNDLE", "/dev/null/hidden"),
         ("s3://bk", "AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true"),
         ("az://bk", "AZURE_STORAGE_ENDPOINT", "http://127.0.0.1/?sig=hidden"),
         ("az://bk", "AZURE_STORAGE_ACCOUNT", "my account"),
