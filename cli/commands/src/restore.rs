@@ -49,6 +49,7 @@ use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::prompt;
+use crate::retries::OUTAGE_MAX;
 use crate::rings::Abroad;
 use crate::world::Environment;
 
@@ -59,7 +60,7 @@ pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<
     let options = options(&args, global)?;
     let mut interrupt = pin!(Environment::current().interrupted());
     let preparing = async {
-        let backup = source::locate(&args.source.location).await?;
+        let backup = source::locate_within(&args.source.location, OUTAGE_MAX).await?;
         let (_, client) = admin::client(global).await?;
         let prepared = prepare::prepare(&client, &client, &backup, &options, output).await?;
         if options.deletes_new_keys() && !options.dry_run && !args.yes {

@@ -1,8 +1,7 @@
-//! Repeats calls to the cluster and the bucket while their errors may pass, for restores and loads.
+//! Repeats calls to the cluster while their errors may pass, for restores and loads.
 
 use std::time::Duration;
 
-use coracle_backup::Error as BucketError;
 use coracle_client::{Error, ErrorKind, Outcome};
 use tokio::time::Instant;
 
@@ -42,26 +41,16 @@ impl Retries {
     /// Waits before the next attempt, or returns the error if there is to be none.
     pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         let limit = retry_limit(error.kind(), error.outcome());
-        if self.wait(limit, error.retry_after()).await { Ok(()) } else { Err(error) }
-    }
-
-    /// Like [`Retries::after`], for an error of the bucket.
-    pub(crate) async fn after_read(&mut self, error: BucketError) -> Result<(), BucketError> {
-        let may_pass = matches!(error, BucketError::Unavailable { .. });
-        if may_pass && self.wait(OUTAGE_MAX, None).await { Ok(()) } else { Err(error) }
-    }
-
-    async fn wait(&mut self, limit: Duration, asked: Option<Duration>) -> bool {
         if self.failing_since.get_or_insert_with(Instant::now).elapsed()
             >= limit.min(self.outage_max)
         {
-            return false;
+            return Err(error);
         }
         // The jitter keeps a thousand failed writes from returning at once.
         let backoff = self.backoff.mul_f64(0.5 + Environment::current().fraction() / 2.0);
-        tokio::time::sleep(backoff.max(asked.unwrap_or_default())).await;
+        tokio::time::sleep(backoff.max(error.retry_after().unwrap_or_default())).await;
         self.backoff = BACKOFF_MAX.min(self.backoff * 2);
-        true
+        Ok(())
     }
 }
 
@@ -90,26 +79,8 @@ where
     }
 }
 
-/// Reads from the bucket until it succeeds or its error is final.
-pub(crate) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, BucketError>
-where
-    F: Future<Output = Result<T, BucketError>>,
-{
-    let mut retries = Retries::new();
-    loop {
-        let error = match attempt().await {
-            Ok(output) => return Ok(output),
-            Err(error) => error,
-        };
-        retries.after_read(error).await?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-    use std::future::ready;
-
     use super::*;
 
     #[test]
@@ -121,18 +92,5 @@ mod tests {
         for kind in [ErrorKind::Conflict, ErrorKind::NotAllowed, ErrorKind::DiskFull] {
             assert_eq!(limit(kind), Duration::ZERO, "{kind:?}");
         }
-    }
-
-    #[tokio::test]
-    async fn only_an_unreachable_bucket_is_asked_again() {
-        let (object, attempts) = ("a".to_owned(), Cell::new(0));
-        let away = BucketError::Unavailable { object: object.clone(), why: String::new() };
-        let missing = BucketError::Missing { object };
-        let result: Result<(), _> = fetch(|| {
-            attempts.set(attempts.get() + 1);
-            ready(Err(if attempts.get() < 3 { away.clone() } else { missing.clone() }))
-        })
-        .await;
-        assert_eq!((result, attempts.get()), (Err(missing), 3));
     }
 }

@@ -7,9 +7,9 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coracle_backup::{Bucket, BucketUrl, Buckets, Error, RealBuckets};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Error, RealBuckets, Retrying};
 use coracle_client::net::Net;
 use coracle_client::{Builder, Client};
 use futures_util::future::BoxFuture;
@@ -115,14 +115,6 @@ impl Environment {
         }
     }
 
-    /// Opens the bucket at a URL.
-    pub fn open_bucket(&self, url: &BucketUrl) -> Result<Arc<dyn Bucket>, Error> {
-        match &self.0 {
-            Some(world) => world.buckets().open(url),
-            None => RealBuckets::new().open(url),
-        }
-    }
-
     /// Waits for Ctrl-C, which does not end the process once this was polled. If the signal cannot
     /// be caught, it waits forever.
     pub fn interrupted(&self) -> BoxFuture<'static, ()> {
@@ -158,9 +150,11 @@ impl<T> Drop for Task<T> {
     }
 }
 
-/// Opens the bucket at a URL.
-pub(crate) fn open_bucket(url: &BucketUrl) -> Result<Arc<dyn Bucket>, Error> {
-    Environment::current().open_bucket(url)
+/// Opens the bucket at a URL. Its calls outlast an outage of `outage_max`.
+pub(crate) fn open_bucket(url: &BucketUrl, outage_max: Duration) -> Result<Arc<dyn Bucket>, Error> {
+    let opened = WORLD.try_with(|world| world.buckets().open(url));
+    let bucket = opened.unwrap_or_else(|_| RealBuckets::new().open(url))?;
+    Ok(Arc::new(Retrying::new(bucket, outage_max)))
 }
 
 /// Returns whether the bucket at a URL can be used without asking an instance metadata service.

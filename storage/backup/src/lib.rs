@@ -4,6 +4,7 @@
 mod error;
 mod url;
 mod bucket;
+mod retrying;
 mod folder;
 #[cfg(feature = "cloud")]
 mod cloud;
@@ -36,4 +37,5 @@ pub use error::Error;
 pub use keys::{Key, Keys};
 pub use memory::MemoryBuckets;
 pub use real::RealBuckets;
+pub use retrying::Retrying;
 pub use url::BucketUrl;

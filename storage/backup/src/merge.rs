@@ -5,16 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::data::{Record, Records};
-use crate::delta::{Chain, Change, Selection, State};
+use crate::delta::{Change, Selection, State};
 use crate::error::Error;
 use crate::last_changes::{Collector, Entry, LastChanges};
 use crate::moment::Moment;
-
-/// Pauses before a delta is read again from a bucket that is away. Beyond: the merge fails.
-const PAUSES_SECONDS: [u64; 7] = [0, 1, 2, 4, 8, 15, 30];
 
 /// A part of a moment's records. Iterating decodes and reads a temporary file.
 pub enum Merged {
@@ -104,24 +100,13 @@ pub async fn last_changes(
     }
     keyspaces.retain(|id| !moment.unlogged.contains(id));
     let selection = Selection { keyspaces, base: moment.chain.after };
-    let read_after = |after: u64| {
-        moment.series.changes(&Chain { after, ..moment.chain.clone() }, Some(selection.clone()))
-    };
     let mut collector = Collector::new(moment.is_encrypted)?;
     let mut roster = Roster::new(moment);
-    let (mut reached, mut count, mut failures) = (moment.chain.after, 0, 0);
-    let mut batches = read_after(reached);
-    loop {
-        let batch = match batches.next().await {
-            Ok(Some(batch)) => batch,
-            Ok(None) => break,
-            Err(Error::Unavailable { .. }) if failures < PAUSES_SECONDS.len() => {
-                tokio::time::sleep(Duration::from_secs(PAUSES_SECONDS[failures])).await;
-                (batches, failures) = (read_after(reached), failures + 1);
-                continue;
-            }
-            Err(error) => return Err(MergeError::Deltas { error, reached }),
-        };
+    let (mut reached, mut count) = (moment.chain.after, 0);
+    let mut batches = moment.series.changes(&moment.chain, Some(selection));
+    while let Some(batch) =
+        batches.next().await.map_err(|error| MergeError::Deltas { error, reached })?
+    {
         roster.follow(&batch.state, reached);
         for change in batch.changes.into_iter().filter(|it| it.key.starts_with(prefix)) {
             let Change { keyspace, key, value, version, expires_at_ms } = change;
@@ -130,9 +115,7 @@ pub async fn last_changes(
             collector.push(&record, is_deletion)?;
             count += 1;
         }
-        if batch.complete_to > reached {
-            (reached, failures) = (batch.complete_to, 0);
-        }
+        reached = reached.max(batch.complete_to);
         progress(count, reached);
     }
     let mut changes = collector.finish()?;

@@ -104,7 +104,9 @@ async fn check_unused(
     let url =
         BucketUrl::parse(&format!("{}/{}", settings.url.trim_end_matches('/'), settings.name));
     let Some(url) = url.ok().filter(crate::world::has_credentials) else { return Ok(()) };
-    let Ok(bucket) = crate::world::open_bucket(&url) else { return Ok(()) };
+    let Ok(bucket) = crate::world::open_bucket(&url, super::source::OUTAGE_MAX) else {
+        return Ok(());
+    };
     let next = "give this cluster's backup another --to or another name; if it replaces that \
                 cluster, stop that one first, or pass --accept-alive";
     alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))?;

@@ -42,7 +42,7 @@ pub(super) async fn prune(args: &PruneBackup, output: &Output) -> Result<(), Fai
 /// Runs `coracle backup rm`. It reads no object, so it needs no key.
 pub(super) async fn remove(args: &RemoveBackup, output: &Output) -> Result<(), Failure> {
     let url = parse_url(&args.url)?;
-    let location = source::list(&url, Keys::default()).await?;
+    let location = source::list(&url, Keys::default(), source::OUTAGE_MAX).await?;
     let is_selected = |name: &&BaseName| args.all || Some(name.version) == args.base;
     let selected: Vec<BaseName> = location.bases.iter().filter(is_selected).cloned().collect();
     if selected.is_empty() {

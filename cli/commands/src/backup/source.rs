@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName};
@@ -16,6 +17,10 @@ use crate::context::read_file;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, timestamp};
 use crate::quote::{printable, shell_word};
+
+/// How long a command repeats a call to the bucket, unless it has a limit of its own. Beyond: it
+/// fails.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// Comma-separated key files, used without `--key-file`. The nodes' setting `backup.keys` has
 /// another variable, with double underscores.
@@ -83,13 +88,18 @@ pub fn words(url: &BucketUrl, key_files: &[PathBuf]) -> String {
 
 /// Reads the keys and lists the bases. Fails if there is no base.
 pub async fn locate(args: &LocationArgs) -> Result<Location, Failure> {
-    list(&parse_url(&args.url)?, keys(args)?).await
+    locate_within(args, OUTAGE_MAX).await
+}
+
+/// Like [`locate`], with a bucket whose calls outlast an outage of `outage_max`.
+pub async fn locate_within(args: &LocationArgs, outage_max: Duration) -> Result<Location, Failure> {
+    list(&parse_url(&args.url)?, keys(args)?, outage_max).await
 }
 
 /// Lists the bases at a URL. Fails if there is none.
-pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
+pub async fn list(url: &BucketUrl, keys: Keys, outage_max: Duration) -> Result<Location, Failure> {
     let failed = |error: Error| failure("list the backup", &error);
-    let bucket = crate::world::open_bucket(url).map_err(failed)?;
+    let bucket = crate::world::open_bucket(url, outage_max).map_err(failed)?;
     let location = Location::read(bucket, keys).await.map_err(failed)?;
     if location.bases.is_empty() {
         let failure = Failure::failed(printable(&format!("there is no backup at {url}")));

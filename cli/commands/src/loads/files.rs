@@ -9,8 +9,6 @@ use coracle_backup::manifest::{ArcEntry, FileEntry};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::retries::fetch;
-
 /// Files that are sorted together: half a terabyte, whose entries take about 15 MiB. Further arcs
 /// form the next group.
 const GROUP_FILES_MAX: u64 = 32_768;
@@ -59,7 +57,7 @@ async fn list(base: Base, arcs: Vec<ArcEntry>, skipped: u64) -> Result<Vec<FileE
     let mut lists = Vec::new();
     for arc in arcs {
         let base = base.clone();
-        lists.push(async move { fetch(|| base.files(&arc)).await });
+        lists.push(async move { base.files(&arc).await });
     }
     let mut files: Vec<FileEntry> =
         stream::iter(lists).buffered(LISTS_IN_FLIGHT).try_concat().await?;

@@ -1,4 +1,4 @@
-//! Runs a load in the command, and repeats its downloads and imports while their errors may pass.
+//! Runs a load in the command, and repeats its imports while their errors may pass.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,15 @@ pub(crate) enum LoadError {
     Bucket(BucketError),
     /// The cluster refuses the records, or stays away.
     Cluster(Error),
+}
+
+impl From<load::LoadError<Error>> for LoadError {
+    fn from(error: load::LoadError<Error>) -> LoadError {
+        match error {
+            load::LoadError::Import(error) => LoadError::Cluster(error),
+            load::LoadError::Read(error) => LoadError::Bucket(error),
+        }
+    }
 }
 
 /// What the command needs in order to load.
@@ -51,16 +60,7 @@ impl Local {
         request: &v1::LoadRequest,
         map: &ShardMap,
     ) -> Result<v1::LoadResponse, LoadError> {
-        let mut retries = Retries::within(self.outage_max);
-        loop {
-            match load::load(request, &*self.bucket, &self.keys, map, self).await {
-                Ok(response) => return Ok(response),
-                Err(load::LoadError::Import(error)) => return Err(LoadError::Cluster(error)),
-                Err(load::LoadError::Read(error)) => {
-                    retries.after_read(error).await.map_err(LoadError::Bucket)?;
-                }
-            }
-        }
+        Ok(load::load(request, &*self.bucket, &self.keys, map, self).await?)
     }
 
     /// Imports the last change of each key.
@@ -70,10 +70,7 @@ impl Local {
         changes: Vec<Change>,
         map: &ShardMap,
     ) -> Result<v1::LoadResponse, LoadError> {
-        load::load_changes(request, changes, map, self).await.map_err(|error| match error {
-            load::LoadError::Import(error) => LoadError::Cluster(error),
-            load::LoadError::Read(error) => LoadError::Bucket(error),
-        })
+        Ok(load::load_changes(request, changes, map, self).await?)
     }
 }
 

@@ -171,7 +171,8 @@ pub(super) async fn check_lost(
     let checks = urls.into_iter().map(|url| async move {
         let checked = async {
             let parsed = parse_url(url).map_err(|failure| failure.what)?;
-            let bucket = crate::world::open_bucket(&parsed).map_err(|error| error.to_string())?;
+            let bucket = crate::world::open_bucket(&parsed, READ_TIMEOUT)
+                .map_err(|error| error.to_string())?;
             alive::check_silent((&bucket, keys), Some(cluster_id), alive::IF_NOT_LOST, output).await
         };
         checked.await.unwrap_or_else(|why| {

@@ -11,8 +11,6 @@ use coracle_backup::merge::Merged;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::retries::fetch;
-
 use super::plan::{PAGES_PER_FILE, Plan};
 use super::position::Cursor;
 use super::stop::Stop;
@@ -77,7 +75,7 @@ async fn list_group(plan: Arc<Plan>, arcs_per_group: usize, from: Cursor) -> Res
     let first = from.group * arcs_per_group;
     let mut lists = Vec::new();
     for arc in &arcs[first..arcs.len().min(first + arcs_per_group)] {
-        lists.push(fetch(|| plan.moment.base.files(arc)).await?);
+        lists.push(plan.moment.base.files(arc).await?);
     }
     let files = interleave(lists).into_iter().enumerate().skip(from.file);
     Ok(files.map(|(index, file)| Ok((Cursor { file: index + 1, ..from }, file))).collect())
@@ -86,7 +84,7 @@ async fn list_group(plan: Arc<Plan>, arcs_per_group: usize, from: Cursor) -> Res
 async fn download(plan: Arc<Plan>, next: Cursor, file: FileEntry) -> Result<Download, Stop> {
     let records = match plan.needs(&file) {
         true => {
-            let records = fetch(|| plan.moment.base.read(&file)).await?;
+            let records = plan.moment.base.read(&file).await?;
             Some(Merged::base(records, plan.changes.clone()))
         }
         false => None,

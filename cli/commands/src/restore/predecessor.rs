@@ -19,7 +19,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::prompt;
 use crate::quote::printable;
-use crate::retries::{call, fetch};
+use crate::retries::call;
 
 use super::plan::{Mode, Plan};
 
@@ -80,7 +80,7 @@ impl Predecessor {
             return Ok(None);
         }
         let probe = layout::probe(&series, crate::world::random_id(), 0);
-        let put = fetch(|| bucket.put(&probe, Bytes::from_static(b"probe"))).await;
+        let put = bucket.put(&probe, Bytes::from_static(b"probe")).await;
         // The command need not have that right, and a leftover is harmless.
         let _ = bucket.delete(&probe).await;
         put.map_err(|error| unmarked(&error))?;
@@ -99,13 +99,13 @@ impl Predecessor {
             watch.in_full().check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
         }
         let marker = Successor { confirmed, ..Successor::standby(own) };
-        let put = || async {
+        let put = async {
             if Successor::exists(&*bucket, &series).await? {
                 return Ok(());
             }
             marker.put(&*bucket, &series, &keys, crate::world::salt()).await
         };
-        fetch(put).await.map_err(|error| unmarked(&error))?;
+        put.await.map_err(|error| unmarked(&error))?;
         output.note(
             "the bucket has successor.crb: old nodes that return retire if they reach it; \
              otherwise keep them off",

@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure};
 use crate::loads::Loader;
 use crate::output::{Output, count_of};
 use crate::quote::printable;
-use crate::retries::{OUTAGE_MAX, call, fetch};
+use crate::retries::{OUTAGE_MAX, call};
 
 use super::control::{Control, Recorded};
 use super::plan::{Mode, Options, Plan};
@@ -114,7 +114,7 @@ pub(super) async fn prepare(
             plan
         }
     };
-    let erasures = fetch(|| plan.moment.erasures(backup)).await;
+    let erasures = plan.moment.erasures(backup).await;
     let mut erasures = erasures.map_err(|error| source::failure("read the erasures", &error))?;
     source::check_keys(&erasures, &options.source)?;
     for warning in erasures.warnings() {
@@ -128,7 +128,7 @@ pub(super) async fn prepare(
     }
     if options.with_grants {
         let sources: Vec<_> = plan.keyspaces.iter().map(|it| it.source.clone()).collect();
-        let grants = fetch(|| plan.moment.last_grants(backup, &sources)).await;
+        let grants = plan.moment.last_grants(backup, &sources).await;
         plan.grants = grants.map_err(|error| source::failure("read the grants", &error))?;
     }
     let older = source::older_flags(backup, plan.moment.base.manifest().version, &options.source);
@@ -233,11 +233,10 @@ async fn find_unfinished(
 ) -> Result<Option<(Plan, Recorded)>, Failure> {
     let source = &options.source;
     for (name, version) in candidates(control.unfinished().await?, backup, source) {
-        let open = || async move {
-            Moment::of(backup, name, backup.base(name).await?).towards(version).await
-        };
+        let open =
+            async { Moment::of(backup, name, backup.base(name).await?).towards(version).await };
         // A moment that this command cannot use is that of another restore.
-        let moment = match fetch(open).await {
+        let moment = match open.await {
             Ok(moment) if moment.version() == version => moment,
             Err(error @ BucketError::Unavailable { .. }) => {
                 return Err(source::failure("read the backup", &error));
@@ -348,7 +347,7 @@ async fn check_present(plan: &Plan, backup: &Location) -> Result<(), Failure> {
 /// Asks for each file, because a listing of their folder would grow with the base.
 async fn find_files(plan: &Plan) -> Result<(), BucketError> {
     let base = &plan.moment.base;
-    let lists = plan.arcs().into_iter().map(|arc| fetch(move || base.files(arc)));
+    let lists = plan.arcs().into_iter().map(|arc| base.files(arc));
     stream::iter(lists.collect::<Vec<_>>())
         .buffered(LISTS_IN_FLIGHT)
         .map_ok(|files| stream::iter(files).map(Ok::<_, BucketError>))
@@ -365,7 +364,7 @@ async fn find_file(plan: &Plan, file: FileEntry) -> Result<(), BucketError> {
     }
     let (bucket, name, expected) = (plan.moment.base.bucket(), &file.object.name, file.object.size);
     let object = bucket.url().object(name);
-    let size = match fetch(|| bucket.size(name)).await {
+    let size = match bucket.size(name).await {
         // Ceph denies access to a missing object if the right to list is limited to a prefix.
         Err(BucketError::Denied { .. }) if is_unlisted(plan, name).await => None,
         result => result?,
@@ -395,9 +394,9 @@ async fn choose(
 ) -> Result<Plan, Failure> {
     let name = source::choose(backup, &options.source, output)?;
     check_own(backup, &name, own, &options.source)?;
-    let base = source::accept(backup, &name, fetch(|| backup.base(&name)).await, &options.source)?;
+    let base = source::accept(backup, &name, backup.base(&name).await, &options.source)?;
     let base = Moment::of(backup, &name, base);
-    let moment = fetch(|| base.select(options.source.wanted())).await;
+    let moment = base.select(options.source.wanted()).await;
     let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
     moment::check(&moment, &options.source, output)?;
     source::check_none_lost(backup, (&name, moment.version()), &options.source).await?;

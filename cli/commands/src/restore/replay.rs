@@ -23,7 +23,6 @@ use crate::backup::moment::refusal;
 use crate::failure::Failure;
 use crate::loads::{Load, LoadError, Loader};
 use crate::output::{Output, count, timestamp};
-use crate::retries::Retries;
 use crate::world::Environment;
 
 use super::plan::{PAGES_PER_FILE, Plan, Replay};
@@ -75,38 +74,28 @@ pub(super) enum Completed {
     Pages(usize),
 }
 
-/// Reads the deltas of a moment in order, without their files, and outlasts the bucket's outages.
+/// Reads the deltas of a moment in order, without their files.
 struct Walk<'a> {
     moment: &'a Moment,
     selection: Selection,
     /// The version up to which deltas were returned.
     reached: u64,
-    deltas: Option<Deltas>,
+    deltas: Deltas,
 }
 
 impl<'a> Walk<'a> {
     fn new(moment: &'a Moment, keyspaces: &BTreeSet<u32>, after: u64) -> Walk<'a> {
         let selection = Selection { keyspaces: keyspaces.clone(), base: moment.chain.after };
-        Walk { moment, selection, reached: after.max(moment.chain.after), deltas: None }
+        let reached = after.max(moment.chain.after);
+        let chain = Chain { after: reached, ..moment.chain.clone() };
+        let deltas = moment.series.deltas(&chain, Some(selection.clone()));
+        Walk { moment, selection, reached, deltas }
     }
 
     /// Returns the next delta, with only those inline changes that count, and the bytes of all.
     async fn next(&mut self) -> Result<Option<(Delta, Arc<State>, u64)>, BucketError> {
-        let (moment, after, mut retries) = (self.moment, self.reached, Retries::new());
-        let (mut delta, state) = loop {
-            let deltas = self.deltas.get_or_insert_with(|| {
-                let chain = Chain { after, ..moment.chain.clone() };
-                moment.series.deltas(&chain, Some(self.selection.clone()))
-            });
-            match deltas.next().await {
-                Ok(Some(next)) => break next,
-                Ok(None) => return Ok(None),
-                Err(error) => {
-                    self.deltas = None;
-                    retries.after_read(error).await?;
-                }
-            }
-        };
+        let (moment, after) = (self.moment, self.reached);
+        let Some((mut delta, state)) = self.deltas.next().await? else { return Ok(None) };
         self.reached = delta.name.to.min(moment.chain.end);
         let inline_bytes = delta.inline.iter().map(Change::bytes).sum();
         delta.inline.retain(|change| {

@@ -23,7 +23,7 @@ use crate::failure::{Exit, Failure};
 use crate::loads::Loader;
 use crate::output::{Output, Progress, bytes};
 use crate::quote::printable;
-use crate::retries::{OUTAGE_MAX, call, fetch};
+use crate::retries::{OUTAGE_MAX, call};
 
 use super::control::{Control, Recorded};
 use super::copy::{Pass, copy};
@@ -305,7 +305,7 @@ impl<'a, C: Control> Run<'a, C> {
         // Pruning deletes the manifest first, and spares the base from now on.
         let base = &self.plan.moment.base;
         let (bucket, name) = (base.bucket(), layout::manifest(base.folder()));
-        if fetch(|| bucket.size(&name)).await == Ok(None) {
+        if bucket.size(&name).await == Ok(None) {
             let version = base.manifest().version;
             let what = format!("base {version} was just deleted: nothing was restored");
             let next = format!("choose another one: coracle backup ls {}", bucket.url());

@@ -15,7 +15,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use crate::failure::Failure;
 use crate::world::Environment;
 
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 /// Imports in flight.
 pub(super) const IMPORTS_AT_ONCE: usize = 8;
@@ -106,7 +106,7 @@ impl Decoder {
             room -= if is_held { memory_of(&file) } else { 0 };
             let decoder = decoder.clone();
             async move {
-                let stored = fetch(|| decoder.series.download(&file)).await?;
+                let stored = decoder.series.download(&file).await?;
                 let spill = (!is_held).then(|| (file.clone(), stored.clone()));
                 let decoded = env.blocking(move || decoder.decode(stored, &file, is_held)).await?;
                 Ok::<_, Stop>((decoded, spill))

@@ -20,7 +20,7 @@ use super::decide;
 use super::origin::Origin;
 use super::own_backup::OwnBackup;
 use super::plan::{NO_MARKER, Plan};
-use super::stop::{Stop, check, fetch, state_of, with_next};
+use super::stop::{Stop, check, state_of, with_next};
 
 /// What the checks of a promotion look at.
 pub(super) struct Checks<'a> {
@@ -149,11 +149,11 @@ impl Checks<'_> {
     async fn check_marker(&self) -> Result<(), Stop> {
         let (bucket, series) = (&self.origin.bucket, self.origin.newest_series().await?);
         let probe = layout::probe(&series, crate::world::random_id(), 0);
-        let put = fetch(|| bucket.put(&probe, Bytes::from_static(b"probe"))).await;
+        let put = bucket.put(&probe, Bytes::from_static(b"probe")).await;
         // The command need not have that right, and pruning removes leftovers.
         let _ = bucket.delete(&probe).await;
-        put.map_err(|stop| {
-            let failure = Failure::from(stop);
+        put.map_err(|error| {
+            let failure = Failure::from(Stop::from(error));
             let what = format!("the bucket would not take successor.crb: {}", failure.what);
             Failure { what, ..failure }.into()
         })

@@ -12,7 +12,7 @@ use super::checked_delta::{CheckedDelta, Decoder, IMPORTS_AT_ONCE};
 use super::decide::{self, FollowerPosition, time_of};
 use super::follower::StandbyFollower;
 use super::markers::Route;
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 /// Interval at which all shards learn the position. One without changes would otherwise keep its
 /// history for ever. It costs each shard a log entry per keyspace.
@@ -45,7 +45,7 @@ impl StandbyFollower<'_> {
         }
         // More deltas may have come during a long import.
         let series = self.origin.series(&self.position.series);
-        let has_more = fetch(|| series.newest()).await?.is_some_and(|it| it.to > applied);
+        let has_more = series.newest().await?.is_some_and(|it| it.to > applied);
         if has_more || !decide::is_outrun(applied, &route.select(self.origin.bases().await?)) {
             return Ok(());
         }

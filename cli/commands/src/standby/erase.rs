@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 use super::decide::policy_of;
 use super::follower::StandbyFollower;
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 impl StandbyFollower<'_> {
     /// Deletes the keys and dead letters of the erasures that the `applied` state lacks, and returns
@@ -45,7 +45,7 @@ impl StandbyFollower<'_> {
         let folder = origin.newest_series().await?;
         let series = origin.series(&folder);
         let mut states = Vec::new();
-        if let Some(name) = fetch(|| series.newest()).await?.filter(|it| it.to > applied) {
+        if let Some(name) = series.newest().await?.filter(|it| it.to > applied) {
             states.extend(unless_damaged(origin.state(&folder, name).await)?);
         }
         let bases = origin.bases().await?;

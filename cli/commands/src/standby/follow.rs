@@ -23,7 +23,7 @@ use super::follower::{Activity, StandbyFollower};
 use super::origin::Origin;
 use super::plan::Plan;
 use super::status::{SILENCE_MAX, show};
-use super::stop::{Stop, state_of};
+use super::stop::{OUTAGE_MAX, Stop, state_of};
 
 /// Pause between looks at the bucket, each of which costs five listings. Deltas come every 2 s.
 const POLL_PAUSE: Duration = Duration::from_secs(1);
@@ -55,7 +55,8 @@ pub(super) async fn run(
     if args.dry_run {
         let standby = state_of(&client).await?;
         require_standby(&standby)?;
-        let origin = Origin::new(source::locate(&args.location).await?, &standby)?;
+        let origin =
+            Origin::new(source::locate_within(&args.location, OUTAGE_MAX).await?, &standby)?;
         let plan = Plan::read("follow", &origin, &standby, false).await?;
         crate::rings::check_standby(plan.end.1.ring.is_some())?;
         return output.item("StandbyPlan", &plan, || plan.text());
@@ -126,11 +127,13 @@ impl Service<'_> {
     async fn origin(&self, standby: &v1::StandbyState) -> Result<Origin, Stop> {
         self.target.check_one_cluster(self.client).await?;
         require_standby(standby)?;
-        let backup = source::locate(&self.args.location).await.map_err(|it| match it.exit {
-            // A folder that is not mounted looks empty.
-            Exit::Unreachable | Exit::Failed => Stop::Outage(it),
-            _ => Stop::Failed(it),
-        })?;
+        let backup = source::locate_within(&self.args.location, OUTAGE_MAX).await.map_err(
+            |it| match it.exit {
+                // A folder that is not mounted looks empty.
+                Exit::Unreachable | Exit::Failed => Stop::Outage(it),
+                _ => Stop::Failed(it),
+            },
+        )?;
         Ok(Origin::new(backup, standby)?)
     }
 

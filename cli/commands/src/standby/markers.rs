@@ -13,7 +13,7 @@ use crate::quote::printable;
 
 use super::decide::{FollowerPosition, time_of};
 use super::origin::Origin;
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 /// What the markers say about a standby's series and the later ones.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -92,7 +92,7 @@ impl Route {
         position: &FollowerPosition,
     ) -> Result<Chain, Stop> {
         let series = origin.series(&position.series);
-        let mut chain = fetch(|| series.chain(position.applied, self.deltas_upto)).await?;
+        let mut chain = series.chain(position.applied, self.deltas_upto).await?;
         chain.links.retain(|name| name.to <= self.deltas_upto);
         chain.end = chain.links.last().map_or(chain.after, |name| name.to);
         Ok(chain)
@@ -127,7 +127,7 @@ impl Origin {
                 let last = markers.lost_before.map_or(u64::MAX, |it| it.saturating_sub(1));
                 // The backup may have more of the lost writes than the standby.
                 let series = self.series(&position.series);
-                let end = fetch(|| series.chain(position.reach, last)).await?.end;
+                let end = series.chain(position.reach, last).await?.end;
                 self.has_lost_writes(kept_upto, end.min(last))
             }
             (None, None) => return Ok(markers.route(position)),
@@ -148,7 +148,7 @@ impl Origin {
         let mut markers = self.markers(own, position).await?;
         if markers.rival.is_none() && !markers.is_own {
             let (marker, series) = (Successor::standby(own), &markers.series);
-            fetch(|| marker.put(&*self.bucket, series, &self.keys, crate::world::salt())).await?;
+            marker.put(&*self.bucket, series, &self.keys, crate::world::salt()).await?;
             // Of two standbys that put theirs at the same time, the later one wins.
             markers = self.markers(own, position).await?;
         }
@@ -179,7 +179,7 @@ impl Origin {
     }
 
     async fn read_markers(&self, series: &str) -> Result<Vec<Successor>, Stop> {
-        match fetch(|| Successor::read_all(&*self.bucket, series, &self.keys)).await {
+        match Successor::read_all(&*self.bucket, series, &self.keys).await.map_err(Stop::from) {
             Err(Stop::Blocked(failure)) => Err(Stop::Blocked(failure.next(
                 "another standby or a recovery has taken over: put back a good copy of the object, \
                  or delete it if that cluster is lost too",

@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure};
 use crate::quote::printable;
 
 use super::decide::{self, FollowerPosition};
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 /// Wait for a second listing of a bucket that could not be opened. One that hangs has taken two
 /// minutes by then, while no cluster serves. Beyond: the first failure stands.
@@ -55,7 +55,8 @@ impl Origin {
         if decide::record_of(standby).url != url.to_string() {
             return None;
         }
-        let (bucket, cluster_id) = (crate::world::open_bucket(url).ok()?, primary_of(standby));
+        let (bucket, cluster_id) =
+            (crate::world::open_bucket(url, SECOND_LISTING_WAIT).ok()?, primary_of(standby));
         let why = match timeout(SECOND_LISTING_WAIT, catalog::list(&*bucket)).await {
             Ok(Ok(bases)) if bases.iter().any(|base| base.cluster_id == cluster_id) => return None,
             Ok(Ok(_)) => format!("{url} has no base of the primary"),
@@ -78,7 +79,7 @@ impl Origin {
 
     /// Lists the folders of the primary's series, oldest first. Fails if there is none.
     pub(super) async fn all_series(&self) -> Result<Vec<String>, Stop> {
-        let all = fetch(|| catalog::series_of(&*self.bucket, &self.cluster_id)).await?;
+        let all = catalog::series_of(&*self.bucket, &self.cluster_id).await?;
         if all.is_empty() {
             return Err(Stop::gap(format!("the backup at {} is gone", self.bucket.url())));
         }
@@ -92,21 +93,21 @@ impl Origin {
 
     /// Lists the primary's bases by series, oldest first.
     pub(super) async fn bases(&self) -> Result<Vec<BaseName>, Stop> {
-        let mut bases = fetch(|| catalog::list(&*self.bucket)).await?;
+        let mut bases = catalog::list(&*self.bucket).await?;
         bases.retain(|base| base.cluster_id == self.cluster_id);
         bases.sort_by(|one, other| one.series.cmp(&other.series));
         Ok(bases)
     }
 
     pub(super) async fn base(&self, folder: &str) -> Result<Base, Stop> {
-        fetch(|| Base::open(self.bucket.clone(), folder, self.keys.clone())).await
+        Ok(Base::open(self.bucket.clone(), folder, self.keys.clone()).await?)
     }
 
     /// Reads the state of a delta.
     pub(super) async fn state(&self, series: &str, name: DeltaName) -> Result<State, Stop> {
         let series = self.series(series);
-        let delta = fetch(|| series.open(name)).await?;
-        fetch(|| series.state(&delta)).await
+        let delta = series.open(name).await?;
+        Ok(series.state(&delta).await?)
     }
 
     /// Reads the state of the base in `folder`.

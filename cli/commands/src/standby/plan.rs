@@ -12,7 +12,7 @@ use crate::quote::printable;
 
 use super::decide::{self, FollowerPosition, STOPPED, time_of};
 use super::origin::Origin;
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 use super::stored;
 use super::sweep::{LOST_UNMARKED, lost_unmarked};
 
@@ -93,7 +93,7 @@ impl Plan {
             // A new base leads past it. If the plan named it, a failover would accept any other.
             reported = reported.filter(|_| position.importing.is_some());
             let series = origin.series(&base.series);
-            chain = Some(fetch(|| series.chain(base.version, u64::MAX)).await?);
+            chain = Some(series.chain(base.version, u64::MAX).await?);
         }
         let Some(chain) = chain else {
             return Err(Stop::gap("the backup has no complete base to import"));

@@ -24,7 +24,7 @@ use super::origin::Origin;
 use super::own_backup::OwnBackup;
 use super::plan::{NO_MARKER, Plan};
 use super::status::show;
-use super::stop::{Stop, change, check, refusal, state_of, with_next};
+use super::stop::{OUTAGE_MAX, Stop, change, check, refusal, state_of, with_next};
 use super::subscriptions::Cursors;
 
 /// Time in which a primary that still runs sees the marker, retires and puts a last delta.
@@ -130,7 +130,7 @@ async fn open_origin(
     url: &BucketUrl,
     standby: &v1::StandbyState,
 ) -> Result<Origin, Failure> {
-    let opened = source::locate(&args.location).await;
+    let opened = source::locate_within(&args.location, OUTAGE_MAX).await;
     let failure = match opened.and_then(|backup| Origin::new(backup, standby)) {
         Ok(origin) => return Ok(origin),
         Err(failure) => failure,
@@ -151,7 +151,8 @@ async fn put_late_marker(args: &PromoteArgs, promoted: &v1::StandbyState, output
         return;
     }
     let putting = async {
-        let origin = Origin::new(source::locate(&args.location).await?, promoted)?;
+        let origin =
+            Origin::new(source::locate_within(&args.location, OUTAGE_MAX).await?, promoted)?;
         origin.put_marker(&promoted.cluster_id, &FollowerPosition::of(&record_of(promoted))?).await
     };
     match putting.await {

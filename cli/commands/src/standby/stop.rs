@@ -1,5 +1,5 @@
 //! Sorts the errors of the bucket and the cluster by what a standby follower does next, and repeats
-//! calls.
+//! calls to the cluster.
 
 use std::time::Duration;
 
@@ -113,20 +113,18 @@ pub(super) fn refusal(stop: Stop) -> Failure {
     }
 }
 
-/// Repeats a call to the bucket during a short outage.
-pub(super) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, Stop>
-where
-    F: Future<Output = Result<T, BucketError>>,
-{
-    repeat(attempt, Stop::from).await
-}
-
 /// Repeats an idempotent call to a cluster during a short outage. `what` completes "cannot …".
 pub(super) async fn call<T, F>(what: &str, attempt: impl Fn() -> F) -> Result<T, Stop>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    repeat(attempt, |error: Error| Stop::call(what, &error)).await
+    let deadline = Instant::now() + OUTAGE_MAX;
+    loop {
+        match attempt().await.map_err(|error| Stop::call(what, &error)) {
+            Err(Stop::Outage(_)) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            result => return result,
+        }
+    }
 }
 
 /// Returns a cluster's role and record.
@@ -151,18 +149,5 @@ pub(super) async fn check(client: &Client, what: &str, step: Step) -> Result<boo
     match change(client, what, 0, step).await {
         Err(Stop::Failed(failure)) if failure.what.contains(UNKNOWN_STEP) => Ok(false),
         result => result.map(|_| true),
-    }
-}
-
-async fn repeat<T, E, F>(attempt: impl Fn() -> F, sort: impl Fn(E) -> Stop) -> Result<T, Stop>
-where
-    F: Future<Output = Result<T, E>>,
-{
-    let deadline = Instant::now() + OUTAGE_MAX;
-    loop {
-        match attempt().await.map_err(&sort) {
-            Err(Stop::Outage(_)) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
-            result => return result,
-        }
     }
 }

@@ -10,7 +10,7 @@ use coracle_backup::base::Base;
 use coracle_backup::data::{Record, Records};
 use coracle_backup::manifest::{ArcEntry, FileEntry};
 
-use super::stop::{Stop, fetch};
+use super::stop::Stop;
 
 /// Memory for the arcs that are merged at once. Beyond: further arcs form another group, and a
 /// shard that overlaps both groups is scanned for each.
@@ -97,7 +97,7 @@ impl<'a> Windows<'a> {
     ) -> Result<Windows<'a>, Stop> {
         let mut windows = Windows { base, arcs: Vec::new(), heads: BinaryHeap::new(), bytes_max };
         for (index, arc) in arcs.iter().enumerate() {
-            let files = fetch(|| base.files(arc)).await?.into_iter();
+            let files = base.files(arc).await?.into_iter();
             windows.arcs.push(ArcReader { files, records: None, head: (0, false) });
             windows.advance(index).await?;
         }
@@ -145,7 +145,7 @@ impl<'a> Windows<'a> {
             }
             arc.records = None;
             let Some(file) = arc.files.next() else { return Ok(()) };
-            arc.records = Some(fetch(|| base.read(&file)).await?);
+            arc.records = Some(base.read(&file).await?);
         }
     }
 }
