@@ -77,9 +77,9 @@ persistence:
 # RollingUpdate replaces one pod at a time. OnDelete replaces only the pods that you delete.
 updateStrategy:
   type: RollingUpdate
-# Makes every rollout wait while a pod is down. Set it if you have the right to create a
+# Makes every rollout wait while a pod is down. Turn it off only if you lack the right to create a
 # ValidatingAdmissionPolicy. It has no effect before Kubernetes 1.30.
-rolloutGuard: false
+rolloutGuard: true
 
 # The Service for clients.
 service:
@@ -140,6 +140,8 @@ standby:
   resources:
     requests:
       cpu: 250m
+      # The follower keeps a little over 1 GiB in /tmp.
+      ephemeral-storage: 2Gi
     limits:
       memory: 1Gi
 

@@ -12,7 +12,8 @@ from kubernetes import STORAGE_CLASS, Kubernetes, Subject, poll
 EXAMPLES = CHECKOUT / "cli/tests/it/chart"
 
 PLAIN = ("insecure=true", f"persistence.storageClass={STORAGE_CLASS}")
-GUARDED = (*PLAIN, "rolloutGuard=true", "monitoring.enabled=true")
+UNGUARDED = (*PLAIN, "rolloutGuard=false")
+GUARDED = (*PLAIN, "monitoring.enabled=true")
 USUAL = (*GUARDED, "persistence.size=1Ti")
 
 CLIENT = ("coracle", "--endpoints=coracle.db.svc:7400")
@@ -50,7 +51,7 @@ def _validate_examples(kube: Kubernetes) -> None:
 def _install(kube: Kubernetes) -> None:
     """Installs with no rights beyond the namespace, and then adds the policy."""
     kube.run("kubectl", "create", "rolebinding", "team", "--clusterrole=admin", "--user=team")
-    notes = kube.run(*kube.helm(*PLAIN, "bootstrap=true"), "--kube-as-user=team")
+    notes = kube.run(*kube.helm(*UNGUARDED, "bootstrap=true"), "--kube-as-user=team")
     for text in ("coracle.db.svc:7400", "bootstrap=false", "rolloutGuard=true", "Kubernetes 1.35"):
         expect(text in notes, f"the notes lack `{text}`:\n{notes}")
     kube.wait_for_rollout()
@@ -59,7 +60,7 @@ def _install(kube: Kubernetes) -> None:
     metrics = kube.curl(_url(kube, "coracle-1", "metrics"))
     expect("coracle_build_info" in metrics, f"these are not the metrics:\n{metrics}")
     # A policy must also work the second time, as after a new install.
-    for values in (GUARDED, PLAIN, GUARDED):
+    for values in (GUARDED, UNGUARDED, GUARDED):
         _upgrade_in_place(kube, 3, *values)
 
 

@@ -251,6 +251,7 @@ fn a_follower_reaches_the_nodes_without_counting_as_one() {
     assert_eq!(container["env"][0]["value"], "orders.db.svc:7400");
     assert_eq!(container["env"][1]["value"], rendered.env()["CORACLE_CREDENTIALS"]);
     assert_eq!(container["image"], rendered.container()["image"]);
+    assert_eq!(container["resources"]["requests"]["ephemeral-storage"], "2Gi");
     let name = "app.kubernetes.io/name";
     let nodes = &rendered.find("Service", "orders")["spec"]["selector"];
     assert_ne!(pod["metadata"]["labels"][name], nodes[name]);
@@ -287,15 +288,16 @@ fn every_pod_has_one_place_for_temporary_files() {
 }
 
 #[test]
-fn rollouts_are_guarded_only_where_that_is_wanted_and_possible() {
-    for (example, version, is_guarded) in [
-        ("production", "1.30.0", true),
-        ("production", "1.29.0", false),
-        ("trial", "1.34.0", false),
-    ] {
-        let args = ["template", &format!("--kube-version={version}"), &values(example), "coracle"];
+fn rollouts_are_guarded_by_default_where_that_is_possible() {
+    for (set, version, is_guarded) in
+        [("", "1.30.0", true), ("", "1.29.0", false), ("rolloutGuard=false", "1.34.0", false)]
+    {
+        let version = format!("--kube-version={version}");
+        let args = ["template", &version, &values("production"), "--set", set, "coracle"];
         let rendered = stdout(&helm(&args, &checkout("deploy/chart")));
-        assert_eq!(rendered.contains("AdmissionPolicy"), is_guarded, "{example} on {version}");
+        for part in ["kind: ValidatingAdmissionPolicy", "coracle/rollout-guard: \"true\""] {
+            assert_eq!(rendered.contains(part), is_guarded, "{part} with {set:?} {version}");
+        }
     }
 }
 

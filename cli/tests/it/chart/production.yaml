@@ -4,7 +4,6 @@ imagePullSecrets: [{name: registry}]
 credentials: coracle-node
 bootstrap: true
 replicas: 5
-rolloutGuard: true
 stopDelaySeconds: 45
 persistence: {size: 1Ti, storageClass: fast}
 nodeSelector: {pool: storage}
