@@ -202,8 +202,8 @@ impl Group {
         is_patient: bool,
         deadline: Instant,
     ) -> Result<Outcome, GroupError> {
-        let (entity, lease) =
-            (write.entity(), self.timing.distant_lease().max(Timing::default().lease()));
+        // Only voters coordinate rounds, and they count in the same lease.
+        let (entity, lease) = (write.entity(), self.timing.lease().max(Timing::default().lease()));
         let deadline = deadline.min(Instant::now() + lease);
         let until = || Instant::now() + lease * RESERVATION_LEASES;
         let answer = |reserved| Ok(Outcome::Step(StepOutcome::Reserved(reserved)));
