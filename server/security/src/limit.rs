@@ -14,6 +14,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_proto::{peer, v1};
 use parking_lot::Mutex;
@@ -25,6 +26,10 @@ use fair::Scheduler;
 pub use fair::Turn;
 use rule::Rule;
 pub use share::divide;
+
+/// Time for which a keyspace counts as above its quota without a new report. It outlasts a change
+/// of the controller. Beyond: writes pass, since nobody would report that keys were deleted.
+const OVER_QUOTA_LIFETIME: Duration = Duration::from_secs(30);
 
 /// A node's rate limits, quotas and queues.
 pub struct Limits {
@@ -38,6 +43,8 @@ struct State {
     rules: BTreeMap<String, Arc<Rule>>,
     /// The keyspaces that the controller last reported above their quota.
     over_quota: BTreeSet<u32>,
+    /// The time of that report; `None` once it has expired.
+    reported_at: Option<Instant>,
 }
 
 impl Limits {
@@ -81,7 +88,17 @@ impl Limits {
     pub fn set_over_quota(&self, keyspaces: &[u32]) {
         let mut state = self.state.lock();
         state.over_quota = keyspaces.iter().copied().collect();
+        state.reported_at = Some(Instant::now());
         state.apply_quotas();
+    }
+
+    /// Forgets which keyspaces are above their quota, if no controller has renewed that in time.
+    pub fn expire_over_quota(&self) {
+        let mut state = self.state.lock();
+        if state.reported_at.take_if(|at| at.elapsed() >= OVER_QUOTA_LIFETIME).is_some() {
+            state.over_quota.clear();
+            state.apply_quotas();
+        }
     }
 
     /// Returns whether the controller last reported a keyspace above its quota.

@@ -18,10 +18,11 @@ const SHARE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Agent {
     /// Gives this node an equal share of each limit, which it needs after a restart even without a
-    /// controller.
+    /// controller. Also lets the controller's report of exceeded quotas expire.
     pub(crate) async fn share_limits(&self) {
         loop {
             tokio::time::sleep(SHARE_INTERVAL).await;
+            self.access.limits().expire_over_quota();
             if let Some(map) = self.map.current() {
                 self.access.install(None, members(&map).len().max(1));
             }

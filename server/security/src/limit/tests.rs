@@ -136,6 +136,22 @@ async fn a_quota_refuses_only_what_grows_its_keyspace() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_keyspace_stays_above_its_quota_only_while_that_is_reported() {
+    let node = Limits::new();
+    node.configure(&[v1::Limit { stored_bytes: 9, ..limit("a", "", SHOP, 0, 0) }], 1);
+    let account = node.account(|_| false);
+    for (silence, passes) in [(OVER_QUOTA_LIFETIME * 2 / 3, false); 2]
+        .into_iter()
+        .chain([(OVER_QUOTA_LIFETIME, true), (Duration::ZERO, false)])
+    {
+        node.set_over_quota(&[SHOP]);
+        tokio::time::advance(silence).await;
+        node.expire_over_quota();
+        assert_eq!(account.charge(SHOP, 1, 1, true).is_ok(), passes, "{silence:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn demand_and_use_are_recent_at_any_interval() {
     let (node, account) = node(&[limit("a", "", 0, 1_000, 0)], 1);
     let demand = || node.take_demands().first().map_or(0, |demand| demand.operations as u64);
