@@ -58,11 +58,13 @@ pub fn import<'a>(
     })
 }
 
-/// Charges a restore's import to the caller's quota and rate limits, like writes of its records.
+/// Charges a restore's import to the caller's rate limits, like writes of its records.
+///
+/// No quota applies. Until its end, a restore also stores the keys that it replaces and the changes
+/// that it replays, and nobody can delete keys in a closed keyspace.
 pub fn charge(rights: &Rights, request: &v1::ImportRequest) -> Result<(), Fault> {
     let cost = (request.records.len() as u64, request.encoded_len() as u64);
-    let grows = request.records.iter().any(|record| !record.deleted);
-    rights.charge(request.keyspace_id, cost, grows)
+    rights.charge(request.keyspace_id, cost, false)
 }
 
 async fn send_parts(

@@ -163,7 +163,7 @@ impl Drop for Slot<'_> {
 }
 
 impl NodeSink<'_> {
-    /// Imports under the same limits and quotas as if the caller had sent the records.
+    /// Imports under the same rate limits as if the caller had sent the records.
     async fn import_once(
         &self,
         request: &v1::ImportRequest,

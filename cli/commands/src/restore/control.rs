@@ -107,7 +107,7 @@ impl Control for Client {
         ring: &TargetRing,
     ) -> Result<Option<Recorded>, Failure> {
         let backups = self.admin().backups();
-        let TargetRing { name, regions, abroad } = ring.clone();
+        let TargetRing { name, regions, abroad, .. } = ring.clone();
         let ring = RestoreRing { name, regions, accept_abroad: abroad.is_accepted };
         let begun = call(|| backups.begin_restore_in(&ring, request)).await.map_err(|error| {
             let failure = Failure::change("begin the restore", &error);

@@ -12,12 +12,13 @@ use coracle_backup::moment::Moment;
 use coracle_client::EntityRule;
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
 use coracle_proto::credentials::Sha256;
-use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, is_name_in};
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS, is_name_in, name_in};
 use coracle_proto::{ring, v1};
 
 use crate::args::{At, SourceArgs};
 use crate::failure::Failure;
 use crate::loads::Noted;
+use crate::output;
 use crate::quote::printable;
 use crate::rings::Abroad;
 use crate::world::Environment;
@@ -255,6 +256,32 @@ impl Plan {
         totals.filter(|it| self.index_of(it.keyspace).is_some()).map(|it| it.bytes).sum()
     }
 
+    /// Estimates how much room bytes of the base take. Returns `None` in the restore of a part,
+    /// whose size is unknown, and which must not be judged by that of its keyspace.
+    fn compressed(&self, bytes: u64) -> Option<u64> {
+        let arcs = &self.manifest().arcs;
+        let stored: u64 = arcs.iter().map(|arc| arc.stored_bytes).sum();
+        let plain: u64 = arcs.iter().map(ArcEntry::bytes).sum();
+        let share = (u128::from(stored) * u128::from(bytes) / u128::from(plain.max(1))) as u64;
+        (self.options.prefix.is_empty() && self.options.arcs.is_empty()).then_some(share)
+    }
+
+    /// Returns a warning if the base alone exceeds this limit's quota.
+    pub(super) fn quota_warning(&self, limit: &v1::Limit) -> Option<String> {
+        let (name, quota) = (&limit.keyspace.as_ref()?.name, limit.stored_bytes);
+        let source = &self.keyspaces.iter().find(|it| it.target.name == *name)?.source;
+        let totals = self.manifest().arcs.iter().flat_map(|arc| &arc.keyspaces);
+        let bytes = totals.filter(|it| it.keyspace == source.id).map(|it| it.bytes).sum();
+        let bytes = self.compressed(bytes).filter(|bytes| quota > 0 && *bytes > quota)?;
+        Some(printable(&format!(
+            "warning: keyspace {name} gets about {}, and limit {} allows {}, so it may refuse \
+             puts: raise the quota with coracle limit set",
+            output::bytes(bytes),
+            limit.name,
+            output::bytes(quota)
+        )))
+    }
+
     /// Returns a file's share of [`Plan::bytes_all`].
     pub(super) fn bytes_of(&self, file: &FileEntry) -> u64 {
         let parts = file.parts.iter().filter(|part| self.index_of(part.keyspace).is_some());
@@ -271,13 +298,8 @@ impl Plan {
 
     /// Builds the request that begins or continues the restore under a new fence.
     pub(super) fn request(&self, validate_only: bool) -> BeginRestore {
-        let (arcs, wanted) = (&self.manifest().arcs, self.base_bytes());
-        let stored: u64 = arcs.iter().map(|arc| arc.stored_bytes).sum();
-        let plain: u64 = arcs.iter().map(ArcEntry::bytes).sum();
-        let share = (u128::from(stored) * u128::from(wanted) / u128::from(plain.max(1))) as u64;
-        // The size of a part is unknown, and must not be refused for that of its keyspace.
-        let is_whole = self.options.prefix.is_empty() && self.options.arcs.is_empty();
-        let stored_bytes = if is_whole { share + self.changed_bytes() } else { 1 };
+        let stored_bytes =
+            self.compressed(self.base_bytes()).map_or(1, |base| base + self.changed_bytes());
         BeginRestore {
             url: self.moment.base.bucket().url().to_string(),
             version: self.version(),
@@ -341,7 +363,7 @@ fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> 
                     source.name
                 )))
             })?;
-        let name = options.new_name.clone().unwrap_or_else(|| source.name.clone());
+        let name = options.new_name.clone().unwrap_or_else(|| name_here(source, manifest, options));
         let history = Duration::from_millis(source.history_ms);
         let target = RestoreKeyspace { name, entity_rule, history };
         selected.push(Selected { source: source.clone(), target, is_omitted });
@@ -362,6 +384,16 @@ fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> 
     }
     selected.sort_by_key(|selected| selected.source.id);
     Ok(selected)
+}
+
+/// Returns a keyspace's name in the ring that is filled. Those of a ring's queues and subscriptions
+/// depend on the ring, which would not find them under another.
+fn name_here(source: &v1::Keyspace, manifest: &Manifest, options: &Options) -> String {
+    let is_own = |base: &&str| is_name_in(base, source_ring(manifest), &source.name);
+    match [QUEUES, SUBSCRIPTIONS].into_iter().find(is_own).zip(options.ring.as_ref()) {
+        Some((base, ring)) => name_in(base, ring),
+        None => source.name.clone(),
+    }
 }
 
 /// Returns whether a key with the prefix can lie between two keys, inclusive.

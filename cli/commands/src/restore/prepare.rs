@@ -131,6 +131,8 @@ pub(super) async fn prepare(
         let grants = plan.moment.last_grants(backup, &sources).await;
         plan.grants = grants.map_err(|error| source::failure("read the grants", &error))?;
     }
+    let limits = control.policy().await?.unwrap_or_default().limits;
+    limits.iter().filter_map(|it| plan.quota_warning(it)).for_each(|it| output.note(&it));
     let older = source::older_flags(backup, plan.moment.base.manifest().version, &options.source);
     let predecessor = Predecessor::find(client, &plan, backup, output).await?;
     Ok(Prepared { plan: Arc::new(plan), erasures, keys: backup.keys.clone(), older, predecessor })

@@ -13,6 +13,8 @@ use crate::rings::{self, Abroad};
 #[derive(Clone, Debug)]
 pub(super) struct TargetRing {
     pub(super) name: String,
+    /// The name of the backup's ring.
+    pub(super) source: String,
     /// The regions in which the backup's records belong; empty if it names none.
     pub(super) regions: Vec<String>,
     /// If accepted, the ring may have other regions. The controller checks that.
@@ -29,6 +31,7 @@ impl TargetRing {
     pub(super) fn new(name: Option<&str>, abroad: &Abroad, manifest: &Manifest) -> TargetRing {
         TargetRing {
             name: name.unwrap_or(source_ring(manifest)).to_owned(),
+            source: source_ring(manifest).to_owned(),
             regions: manifest.ring.as_ref().map(|ring| ring.regions.clone()).unwrap_or_default(),
             abroad: abroad.clone(),
         }
@@ -37,7 +40,7 @@ impl TargetRing {
     /// Fails if the cluster lacks the ring, or the command runs abroad. That holds for every
     /// restore: the command reads keys in the lists of files, and runs each load that nodes cannot.
     pub(super) fn check(&self, all: &[RingInfo], output: &Output) -> Result<(), Failure> {
-        let TargetRing { name, regions, abroad } = self;
+        let TargetRing { name, source, regions, abroad } = self;
         if !regions.is_empty() && all.iter().all(|ring| ring.name != *name) {
             let what = format!("this cluster has no ring {name}: nothing was restored");
             let next = format!("create it first: {}", rings::create_command(name, regions));
@@ -57,6 +60,6 @@ impl TargetRing {
                 here.join(", ")
             )));
         }
-        abroad.check_command(name, regions, output)
+        abroad.check_command(source, regions, output)
     }
 }

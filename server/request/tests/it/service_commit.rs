@@ -653,6 +653,10 @@ async fn a_batch_within_a_shard_changes_nothing_if_any_keyspace_is_over_its_quot
     let served = nodes.one.router.serve_client(&rights, 0, operation, &ctx).await;
     let fault = served.map(|(answer, _)| answer).unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::QuotaExceeded, Outcome::NotApplied));
+    // Only a restore may go on.
+    let records = vec![v1::ImportRecord::default()];
+    let import = v1::ImportRequest { keyspace_id: 2, records, ..Default::default() };
+    coracle_server_request::import::charge(&rights, &import).unwrap();
     // Without a caller, no quota applies.
     assert_first_count(&nodes.one, request).await;
     nodes.stop().await;

@@ -287,3 +287,17 @@ async fn a_delta_that_is_pruned_after_its_check_leads_to_another_moment() {
     let next = failure.next.unwrap();
     assert!(next.contains("pruned") && next.ends_with("--replace --at TIME"), "{next}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_base_above_the_quota_of_its_target_causes_a_warning() {
+    let fixture = Fixture::new().await;
+    fixture.add_base_with(1, users(3, "a"), Default::default());
+    let plan = fixture.prepare("-k users --as copy").await.unwrap().plan;
+    for (name, stored_bytes, warns) in
+        [("copy", 1, true), ("copy", 1 << 20, false), ("copy", 0, false), ("users", 1, false)]
+    {
+        let keyspace = super::fixture::scope(0, name);
+        let limit = v1::Limit { keyspace, stored_bytes, ..Default::default() };
+        assert_eq!(plan.quota_warning(&limit).is_some(), warns, "{name}, {stored_bytes}");
+    }
+}

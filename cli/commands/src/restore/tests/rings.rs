@@ -50,3 +50,21 @@ async fn in_place_the_queues_of_a_ring_are_skipped() {
     assert_eq!(plan.skipped(), ["queues-us"]);
     assert_eq!(plan.names(), ["orders", "users"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn queues_and_subscriptions_become_those_of_the_ring_that_is_filled() {
+    let fixture = Fixture::on(two_rings()).await;
+    let keyspaces = vec![keyspace(8, "queues-us"), keyspace(9, "subscriptions-us")];
+    fixture.add_base_with(1, users(3, "a"), Manifest { keyspaces, ..of_ring("us", "us") });
+    for (flags, names) in [
+        ("--all", "orders users queues-us subscriptions-us"),
+        ("--all --ring default", "orders users queues subscriptions"),
+        ("-k queues-us --ring default", "queues"),
+        ("-k queues-us --ring default --as old", "old"),
+    ] {
+        let plan = fixture.prepare(&format!("{flags} --region us")).await.unwrap().plan;
+        assert_eq!(plan.names().join(" "), names);
+    }
+    let failure = fixture.prepare("--all --ring default --region home").await.err().unwrap();
+    assert!(failure.what.contains("ring us belong in us"), "{}", failure.what);
+}
