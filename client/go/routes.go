@@ -50,7 +50,7 @@ func (r *routes) merge(m *v1.ShardMap) *routes {
 func (r *routes) index() {
 	r.nodes, r.keyspaces = map[uint64]*v1.Node{}, map[string]*v1.Keyspace{}
 	for _, n := range r.Nodes {
-		if n.State != v1.NodeState_NODE_STATE_GONE && n.State != v1.NodeState_NODE_STATE_DECOMMISSIONED {
+		if r.isMember(n) {
 			r.nodes[n.Id], r.addresses = n, append(r.addresses, n.Address)
 		}
 	}
@@ -58,6 +58,19 @@ func (r *routes) index() {
 		r.keyspaces[keyspace.Name] = keyspace
 	}
 	r.indexRings()
+}
+
+// isMember reports whether a node may serve requests. One that was declared gone can return, and
+// then lead a shard until its voter is replaced.
+func (r *routes) isMember(n *v1.Node) bool {
+	if n.State != v1.NodeState_NODE_STATE_GONE {
+		return n.State != v1.NodeState_NODE_STATE_DECOMMISSIONED
+	}
+	isVoter := func(replica *v1.Replica) bool {
+		return replica.Node == n.Id && replica.Role == v1.ReplicaRole_REPLICA_ROLE_VOTER
+	}
+	hasVoter := func(shard *v1.Shard) bool { return slices.ContainsFunc(shard.Replicas, isVoter) }
+	return !slices.Contains(r.GetLosses().GetNodes(), n.Id) && slices.ContainsFunc(r.Shards, hasVoter)
 }
 
 // hasKeyspaces reports whether the map has every keyspace of a call.

@@ -257,7 +257,7 @@ impl RouteTable {
         if self.map.as_ref().is_none_or(|cached| cached.epoch() <= map.epoch()) {
             self.addresses = map
                 .nodes()
-                .filter(|node| !node.address.is_empty() && is_member(node.state))
+                .filter(|node| !node.address.is_empty() && is_member(&map, node.id, node.state))
                 .map(|node| (node.id, node.address.clone()))
                 .collect();
             self.leaders.retain(|shard, _| map.shard(*shard).is_some());
@@ -485,8 +485,18 @@ fn serves_reads(state: v1::NodeState) -> bool {
     matches!(state, Active | Draining | Decommissioning | Unspecified)
 }
 
-fn is_member(state: v1::NodeState) -> bool {
-    !matches!(state, v1::NodeState::Decommissioned | v1::NodeState::Gone)
+/// Returns whether a node may serve requests. One that was declared gone can return, and then lead a
+/// shard until its voter is replaced.
+fn is_member(map: &ShardMap, node: NodeId, state: v1::NodeState) -> bool {
+    let shards = || map.rings().flat_map(|ring| ring.shards());
+    match state {
+        v1::NodeState::Decommissioned => false,
+        v1::NodeState::Gone => {
+            let is_shut_out = map.losses().is_some_and(|losses| losses.nodes.contains(&node.0));
+            !is_shut_out && shards().any(|shard| shard.voters().any(|voter| voter.node == node))
+        }
+        _ => true,
+    }
 }
 
 #[cfg(test)]

@@ -146,6 +146,18 @@ fn asks_the_leader_then_the_others_in_turn() {
 }
 
 #[test]
+fn a_gone_node_has_an_address_while_it_votes() {
+    let (routes, mut wire) = (Routes::new(), map("c", 1, A, 5));
+    wire.nodes[2].set_state(v1::NodeState::Gone);
+    routes.install(&wire).expect("a map");
+    assert_eq!(routes.table().addresses().len(), 3);
+    wire.epoch += 1;
+    wire.shards.iter_mut().for_each(|shard| shard.replicas.truncate(2));
+    routes.install(&wire).expect("a map");
+    assert_eq!(routes.table().addresses().len(), 2);
+}
+
+#[test]
 fn only_serving_nodes_have_readable_replicas() {
     use v1::NodeState::{Active, Decommissioned, Down, Draining, Gone, Joining};
     let routes = Routes::new();

@@ -34,5 +34,4 @@ mod handlers;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use checks::silent_members;
 pub(crate) use state::RestoreControl;

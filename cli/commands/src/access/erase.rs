@@ -105,8 +105,10 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     }
     let nodes = node_names(&view.unreached_nodes);
     let what = format!("the values may stay longer on {nodes}: unreachable, or too old to forget");
-    Err(Failure::new(Exit::Unhealthy, what)
-        .next("start or upgrade these nodes and rerun the command, or wipe their disks"))
+    Err(Failure::new(Exit::Unhealthy, what).next(
+        "start or upgrade these nodes and rerun the command; wipe a disk only after \
+         `coracle node gone` has accepted its node",
+    ))
 }
 
 /// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them. The

@@ -404,11 +404,14 @@ async fn mark_gone(
     })
 }
 
-/// Explains the controller's refusal to mark a node as gone. Its only conflict is a reachable node,
-/// and it counts a node as reachable for some seconds after its last contact.
+/// Explains the controller's refusal to mark a node as gone, unless that names a recovery. It counts
+/// a node as reachable for some seconds after its last contact.
 fn with_reachable_hint(failure: Failure, node: NodeId) -> Failure {
     if failure.exit != Exit::Precondition {
         return failure;
+    }
+    if failure.what.contains("coracle recover") {
+        return failure.next("see docs/disaster.md");
     }
     failure.next(format!(
         "if n{node} has just stopped, repeat the command in a few seconds; if it is running: \

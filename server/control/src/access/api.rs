@@ -10,7 +10,8 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::AccessMode;
 use coracle_proto::v1::change_policy_request::Change;
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
+use coracle_server_planner::record_set::RecordSet;
 use coracle_server_security::access::change::{self, Circumstances};
 use coracle_server_security::jwt;
 use coracle_storage_env::Mutant;
@@ -49,7 +50,9 @@ impl AccessControl {
                 let erasure = v1::Erasure { erased_at_ms: self.records.now_ms(), ..decode(body)? };
                 self.records.put_erasure(&erasure).await?;
                 let nodes = self.usage_of_nodes(&policy).await;
-                let silent = nodes.iter().filter(|node| !node.error.is_empty());
+                let holders = holders(&self.records.load().await?, &erasure);
+                let silent =
+                    nodes.iter().filter(|it| !it.error.is_empty() && holders.contains(&it.node));
                 encode(&v1::RecordErasureResponse {
                     forget_after_ms: nodes.iter().map(|it| it.forget_after_ms).max().unwrap_or(0),
                     unreached_nodes: silent.map(|node| node.node).collect(),
@@ -203,6 +206,19 @@ impl AccessControl {
     }
 }
 
+/// Returns the nodes whose disks may hold erased values: those of the keyspace's ring, and those
+/// that have yet to destroy a replica of it. The ring of a merged shard is no longer known.
+fn holders(records: &RecordSet, erasure: &v1::Erasure) -> BTreeSet<u64> {
+    let (map, id) = (&records.map, erasure.keyspace.as_ref().map(|keyspace| keyspace.id));
+    let Some(keyspace) = map.keyspaces.iter().find(|it| Some(it.id) == id) else {
+        return map.nodes.iter().map(|node| node.id).collect();
+    };
+    let is_foreign = |shard| map.shards.iter().any(|it| it.id == shard && it.ring != keyspace.ring);
+    let mut nodes = rings::nodes(map, keyspace.ring);
+    nodes.extend(records.leaving.iter().filter(|it| !is_foreign(it.shard)).map(|it| it.node));
+    nodes
+}
+
 /// Refuses enforcement while a node would let callers bypass it, or may do so.
 fn check_enforceable(nodes: &[v1::NodeUsage]) -> Result<(), Fault> {
     let obstacle = |node: &v1::NodeUsage| match (node.node, node.error.as_str()) {
@@ -243,6 +259,17 @@ fn check_replaced(nodes: &[v1::NodeUsage], key: &v1::RevokedKey) -> Result<(), S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_erasure_concerns_its_ring_and_the_nodes_that_are_leaving_it() {
+        let (mut records, ring) = coracle_server_planner::testing::two_rings();
+        records.map.keyspaces.push(v1::Keyspace { id: 7, ring, ..Default::default() });
+        let leaving = |(shard, node)| peer::LeavingReplica { shard, node, ..Default::default() };
+        records.leaving = [(1, 1), (3, 4)].map(leaving).to_vec();
+        let keyspace = Some(v1::KeyspaceRef { id: 7, ..Default::default() });
+        let erasure = v1::Erasure { keyspace, ..Default::default() };
+        assert_eq!(holders(&records, &erasure), [4, 5, 6, 7, 8].into());
+    }
 
     #[test]
     fn enforcement_needs_every_node_to_be_known_as_secure() {

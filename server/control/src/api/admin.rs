@@ -13,7 +13,7 @@ use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::outlook::repairs;
 use coracle_server_planner::decide::planning::{self, make_plan, plan_rebalance, stalls_of};
 use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring, scale};
-use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
+use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
 
@@ -23,6 +23,7 @@ use v1::{NodeState, OperationControl, OperationKind, OperationState, RingAction}
 
 use crate::api::Api;
 use crate::failpoints::Failpoint;
+use crate::members::why_needed;
 use crate::reply::{conflict, decode, encode, invalid, planner_fault};
 
 impl Api<'_> {
@@ -141,8 +142,7 @@ impl Api<'_> {
         let request: v1::SetNodeStateRequest = decode(bytes)?;
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let observed = self.observed.lock().clone();
-        let age = self.nodes.commands.since_contact(NodeId(request.node));
-        let is_reachable = age.is_some_and(|age| age < UNREACHABLE_AFTER);
+        let is_reachable = |node| self.nodes.commands.has_contact_with(NodeId(node));
         let mut node = v1::Node::default();
         let mut started = None;
         let changed = self.records.change_or_refuse(|records| {
@@ -312,17 +312,16 @@ fn find_node(records: &RecordSet, id: u64) -> Option<&v1::Node> {
 fn set_node_state(
     records: &mut RecordSet,
     request: &v1::SetNodeStateRequest,
-    is_reachable: bool,
+    is_reachable: impl Fn(u64) -> bool,
 ) -> Result<(), Fault> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
     if matches!(request.state(), Active | Draining) {
         scale::check_return(records, id).map_err(conflict)?;
     }
-    let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
-        return Err(unknown_node(id));
-    };
-    match (node.state(), request.state()) {
+    let index = records.map.nodes.iter().position(|node| node.id == id);
+    let index = index.ok_or_else(|| unknown_node(id))?;
+    match (records.map.nodes[index].state(), request.state()) {
         (Gone, wanted) if wanted != Gone => {
             return Err(conflict(format!(
                 "n{id} is gone for good: restart it with an empty data directory"
@@ -330,15 +329,23 @@ fn set_node_state(
         }
         (_, Active | Draining | Decommissioning) => {}
         (Decommissioned, Gone) => {}
-        (_, Gone) if is_reachable => {
+        (_, Gone) if is_reachable(id) => {
             return Err(conflict(format!("n{id} is reachable: decommission it instead")));
         }
-        (_, Gone) => {}
+        (Gone, Gone) => {}
+        (_, Gone) => {
+            let ids = records.map.nodes.iter().map(|node| node.id);
+            let silent = ids.filter(|id| !is_reachable(*id)).collect();
+            if let Some(why) = why_needed(&records.map, id, &silent) {
+                return Err(conflict(why));
+            }
+        }
         (_, other) => {
             let why = format!("node state cannot be set to {}", other.as_str_name());
             return Err(invalid(why));
         }
     }
+    let node = &mut records.map.nodes[index];
     let is_emptied = node.state() == Decommissioned && request.state() == Decommissioning;
     if !is_emptied {
         node.state = request.state;
@@ -362,7 +369,7 @@ fn decommission(
     now: Instant,
 ) -> Result<(), Fault> {
     let request = v1::SetNodeStateRequest { node: id, state: NodeState::Decommissioning.into() };
-    set_node_state(records, &request, true)?;
+    set_node_state(records, &request, |_| true)?;
     for ring in records.rings_on(id) {
         let plan = make_plan(records, ring, observed, Goal::Repair, now);
         // A plan has no place on a node that is still copying the shard. The decommission waits.

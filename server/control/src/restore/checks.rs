@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, RingId, SYSTEM_KEYSPACE_NAME};
 use coracle_proto::{limits, peer, v1};
-use v1::NodeState;
 
 use super::record::{Restore, Restores};
+use crate::members::{silent_members, why_needed};
 
 /// The circumstances of a request.
 #[derive(Clone, Copy)]
@@ -48,17 +48,22 @@ impl Context<'_> {
         )))
     }
 
-    /// Checks that every member can confirm the fence, if one may regard the keyspace as open.
+    /// Checks that every member of a keyspace's ring can confirm the fence, if one may regard the
+    /// keyspace as open.
     pub(super) fn check_closable(
         &self,
         map: &v1::ShardMap,
         restores: &Restores,
         keyspace: &v1::Keyspace,
     ) -> Result<(), Fault> {
-        let silent = silent_members(map, self.responsive).next();
-        let Some(node) = silent.filter(|_| restores.may_seem_open(keyspace)) else { return Ok(()) };
+        let silent = silent_members(map, RingId(keyspace.ring), self.responsive);
+        let Some(&node) = silent.first().filter(|_| restores.may_seem_open(keyspace)) else {
+            return Ok(());
+        };
         let name = &keyspace.name;
-        let remedy = format!("start it, or if it is lost for good: coracle node gone n{node}");
+        let remedy = why_needed(map, node, &silent).unwrap_or_else(|| {
+            format!("start it, or if it is lost for good: coracle node gone n{node}")
+        });
         Err(conflict(match keyspace.fence {
             0 => format!(
                 "cannot close keyspace {name}: n{node} does not respond, and could serve it when \
@@ -70,16 +75,6 @@ impl Context<'_> {
             ),
         }))
     }
-}
-
-/// Lists the nodes that have not left the cluster and are not among `responsive`.
-pub(crate) fn silent_members<'a>(
-    map: &'a v1::ShardMap,
-    responsive: &'a BTreeSet<u64>,
-) -> impl Iterator<Item = u64> + 'a {
-    let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
-    let members = map.nodes.iter().filter(move |node| !has_left(node.state()));
-    members.map(|node| node.id).filter(move |id| !responsive.contains(id))
 }
 
 /// Checks that a name can be that of a client's keyspace.

@@ -1,8 +1,9 @@
 //! Makes pending fences effective, so that no request without them is applied any more.
 //!
-//! 1. Each node stores the map and waits for the writes that it admitted under an older one.
-//! 2. A version is fixed on all shards of the keyspaces' ring. A write that was proposed and then
-//!    timed out is now either applied or lost for good.
+//! 1. Each node of the keyspaces' ring stores the map, and waits for the writes that it admitted
+//!    under an older one.
+//! 2. A version is fixed on all shards of that ring. A write that was proposed and then timed out
+//!    is now either applied or lost for good.
 //! 3. The fences are recorded as confirmed.
 //!
 //! Every step can be repeated, and the last one spares a retry the others.
@@ -14,13 +15,14 @@ use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{NodeId, RingId};
-use coracle_proto::{peer, v1};
+use coracle_proto::{peer, rings, v1};
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::checks::{ring_of, silent_members};
+use super::checks::ring_of;
 use super::state::RestoreControl;
 use crate::agent::AWAIT_TIMEOUT;
+use crate::members::silent_members;
 
 /// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -39,8 +41,8 @@ impl RestoreControl {
         Ok(join_all(probes).await.into_iter().flatten().collect())
     }
 
-    /// Confirms `fences`, which `map` has in one ring. `responsive` must have every member if a
-    /// keyspace was open. Later writes get versions above `version`.
+    /// Confirms `fences`, which `map` has in one ring. `responsive` must have all its members if
+    /// a keyspace was open. Later writes get versions above `version`.
     pub(super) async fn confirm_fences(
         &self,
         map: &v1::ShardMap,
@@ -72,8 +74,12 @@ impl RestoreControl {
         version: u64,
     ) -> Result<(), String> {
         let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        if rings::has_several(map) {
+            // The other nodes only forward the caller's next requests, and need not confirm.
+            self.publisher.publish(map).await;
+        }
         let mut waits = Vec::new();
-        for &node in responsive {
+        for &node in responsive.intersection(&rings::nodes(map, ring.0)) {
             let command = Kind::AwaitMap(command.clone());
             waits.push(async move {
                 let done = self.nodes.ask(NodeId(node), command, AWAIT_TIMEOUT).await;
@@ -84,9 +90,12 @@ impl RestoreControl {
         let fixing = self.started_data_plane()?.fix_version(ring, Vec::new(), version);
         fixing.await.map_err(|fault| fault.message)?;
         // Every leader has just answered. One that has returned meanwhile may have an old map.
-        if silent_members(map, responsive).next().is_some() {
+        if !silent_members(map, ring, responsive).is_empty() {
             let now_responsive = self.responsive_nodes().await.map_err(|fault| fault.message)?;
-            if let Some(node) = now_responsive.difference(responsive).next() {
+            let concerned = rings::nodes(map, ring.0);
+            if let Some(node) =
+                now_responsive.difference(responsive).find(|it| concerned.contains(it))
+            {
                 return Err(format!("n{node} has just returned"));
             }
         }

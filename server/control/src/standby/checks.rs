@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::DEFAULT_RING_ID;
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_storage_env::Mutant;
@@ -13,8 +14,8 @@ use coracle_storage_env::Mutant;
 use super::follow::{check_intact_standby, check_one_ring};
 use super::record::conflict;
 use crate::api::Api;
+use crate::members::silent_members;
 use crate::recovery::may_have_majority;
-use crate::restore::silent_members;
 
 /// Longest wait for the clock to pass the primary's writes: a second, and the difference of two
 /// clocks. Beyond it: `CONFLICT`.
@@ -83,7 +84,9 @@ pub(super) fn check_all_respond(
     map: &v1::ShardMap,
     responsive: &BTreeSet<u64>,
 ) -> Result<(), Fault> {
-    let Some(node) = silent_members(map, responsive).next() else { return Ok(()) };
+    let Some(node) = silent_members(map, DEFAULT_RING_ID, responsive).pop_first() else {
+        return Ok(());
+    };
     Err(conflict(format!(
         "n{node} of the primary does not respond, and could serve when it returns: start it, or if \
          it is lost for good: coracle node gone n{node}"

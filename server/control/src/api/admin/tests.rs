@@ -12,7 +12,7 @@ fn fixture() -> RecordSet {
 
 fn set(records: &mut RecordSet, state: NodeState, is_reachable: bool) -> Result<(), Reason> {
     let request = v1::SetNodeStateRequest { node: 3, state: state.into() };
-    set_node_state(records, &request, is_reachable).map_err(|fault| fault.reason)
+    set_node_state(records, &request, |id| id != 3 || is_reachable).map_err(|fault| fault.reason)
 }
 
 fn start(records: &mut RecordSet, kind: OperationKind, node: u64) -> u64 {
@@ -46,8 +46,24 @@ fn node_state_transitions_are_checked_and_gone_is_final() {
     }
     assert_eq!(set(&mut records, Gone, false), Ok(()));
     let unknown = v1::SetNodeStateRequest { node: 9, state: Active.into() };
-    let refused = set_node_state(&mut records, &unknown, true).map_err(|fault| fault.reason);
+    let refused = set_node_state(&mut records, &unknown, |_| true).map_err(|fault| fault.reason);
     assert_eq!(refused, Err(Reason::UnknownNode));
+}
+
+#[test]
+fn no_node_of_a_shard_without_a_majority_can_be_declared_gone() {
+    let (mut records, _) = testing::two_rings();
+    let mut gone = |node, silent: &[u64]| {
+        let request = v1::SetNodeStateRequest { node, state: NodeState::Gone.into() };
+        set_node_state(&mut records, &request, |id| !silent.contains(&id)).map_err(|it| it.message)
+    };
+    let refusal = gone(5, &[3, 5, 6]).unwrap_err();
+    assert!(refusal.ends_with("coracle recover --ring us --lost n5,n6 --dry-run"), "{refusal}");
+    assert_eq!(gone(3, &[3, 5, 6]), Ok(()), "its own ring has a majority");
+    assert_eq!(gone(8, &[5, 6, 8]), Ok(()), "it has no replica");
+    assert_eq!(gone(5, &[5]), Ok(()));
+    assert_eq!(gone(5, &[5, 6]), Ok(()), "a retry");
+    assert!(gone(6, &[6]).is_err(), "n5 runs again, but is gone");
 }
 
 #[test]

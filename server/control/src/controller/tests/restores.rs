@@ -251,7 +251,7 @@ async fn refusing_node_prevents_closing_but_not_opening() {
     *cluster.error.lock() = "too many requests";
     assert_eq!(set_closed(false).await.unwrap().keyspace.unwrap().fence, 0);
     let refused = set_closed(true).await.unwrap_err();
-    assert!(refused.reason == "CONFLICT" && refused.error.contains("node gone n3"), "{refused:?}");
+    assert!(refused.reason == "CONFLICT" && refused.error.contains("n3 does not"), "{refused:?}");
 }
 
 #[tokio::test]

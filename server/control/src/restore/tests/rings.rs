@@ -48,3 +48,14 @@ fn other_regions_than_those_of_the_backup_must_be_accepted() {
     world().begin(&BeginRestoreRequest { accept_abroad: true, ..abroad }).unwrap();
     world().begin(&filling("us", &[], request(&["orders"], 5))).expect("the backup names none");
 }
+
+#[test]
+fn closing_needs_only_the_nodes_of_the_ring() {
+    let mut world = world();
+    world.begin(&filling("us", &[], request(&["orders"], 5))).unwrap();
+    world.set_closed("orders", false).unwrap();
+    world.responsive = coracle_proto::rings::nodes(&world.records.map, 0);
+    world.set_closed("users", true).unwrap();
+    // Declaring the silent ring's nodes gone would give up intact data.
+    assert_refused(world.set_closed("orders", true), Reason::Conflict, "recover --ring us --lost");
+}
