@@ -30,6 +30,8 @@ pub const RINGS: u32 = 6;
 /// Adds two holds to a shard's limit. Refuses what clients of 0.6.0 cannot say that they mean: an
 /// open delete-range, and a new keyspace without a ring.
 pub const SAFE_DEFAULTS: u32 = 7;
+/// Adds the release of a task, which a leader of 0.6.0 would take for a failure.
+pub const TASK_RELEASE: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 

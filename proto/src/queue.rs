@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
-use crate::queue_keys::{DUE_MS_MAX, QueueKey};
+use crate::queue_keys::{BODY_BYTES_MAX, DUE_MS_MAX, QueueKey};
 use crate::reason::Fault;
 use crate::v1::queue_request::Kind;
 use crate::v1::{self, operation};
@@ -37,7 +37,11 @@ pub const BACKOFF_MIN_MS_DEFAULT: u64 = 100;
 pub const BACKOFF_MAX_MS_DEFAULT: u64 = 300_000;
 /// Longest wait between attempts that can be set.
 pub const BACKOFF_MS_MAX: u64 = 24 * 3_600 * 1_000;
+/// Bytes of a reason that a dead task keeps. The rest is cut off.
+pub const REASON_BYTES_MAX: usize = 1_024;
 
+/// The reason of a task whose last attempt has had no answer.
+const LEASE_RAN_OUT: &str = "its lease ran out: the worker has died or was cut off";
 /// Time after an extended lease for which its receipt works, unless the task is taken again.
 const LEASE_RECORD_MS: u64 = 600_000;
 /// Tasks whose leases have run out together and that get different delays. Further ones share them.
@@ -90,6 +94,9 @@ pub enum Fate {
 /// If one task kills its worker, the others of that worker come due with it, and would share all its
 /// attempts. So from the second such end, or before its last attempt, each is delayed by another
 /// multiple of a gap. The gap grows with the attempts, until it is longer than the work.
+///
+/// For a take that has no other task, the delay counts from the end of the lease. So a worker that
+/// comes long afterwards gets the task at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stagger {
     /// The tasks that were delayed in quick succession, and the time at which that ends.
@@ -111,14 +118,16 @@ pub struct Receipt {
 }
 
 /// What a worker does with a task that it holds.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Settlement {
     /// Hides it for this many milliseconds from now.
     Extend(u64),
     /// Deletes it.
     Finish,
-    /// Makes it due after this many milliseconds, or after its backoff, or dead.
-    Fail(Option<u64>),
+    /// Makes it due after this many milliseconds, or after its backoff, or dead for this reason.
+    Fail(Option<u64>, String),
+    /// Makes it due after this many milliseconds, and does not count the attempt.
+    Release(u64),
 }
 
 /// The queues that a producer has found lately, so that a push to one of them needs no read.
@@ -171,17 +180,29 @@ impl Terms {
     }
 
     /// Decides what a take at `now_ms` does with a due task. A value that is no task is dead at once.
-    pub fn judge(&self, task: &StoredTask, now_ms: u64, stagger: &mut Stagger) -> Fate {
+    /// `is_alone` says that the take has no other task so far.
+    pub fn judge(
+        &self,
+        task: &StoredTask,
+        now_ms: u64,
+        is_alone: bool,
+        stagger: &mut Stagger,
+    ) -> Fate {
         let mut record = match decode(task.value.clone()) {
             Ok(record) if !self.is_used_up(record.attempts) => record,
+            Ok(record) if record.taken_ms != 0 => {
+                return Fate::Moved(task.bury(record, LEASE_RAN_OUT));
+            }
             _ => return Fate::Moved(task.move_value(QueueKey::Dead(task.id), task.value.clone())),
         };
         let attempt = record.attempts.saturating_add(1);
         if record.taken_ms != 0 && (record.attempts > 1 || self.is_used_up(attempt)) {
             let held_ms = task.due_ms.saturating_sub(record.taken_ms);
             let delay_ms = stagger.delay_ms(held_ms, record.attempts, now_ms);
-            let key = QueueKey::Due(after(now_ms, delay_ms), task.id);
-            return Fate::Moved(task.relocate(key, &released(record)));
+            let due_ms = after(if is_alone { task.due_ms } else { now_ms }, delay_ms);
+            if due_ms > now_ms {
+                return Fate::Moved(task.relocate(QueueKey::Due(due_ms, task.id), &unheld(record)));
+            }
         }
         (record.attempts, record.taken_ms) = (attempt, now_ms);
         Fate::Taken(record)
@@ -199,7 +220,8 @@ impl Terms {
         }
     }
 
-    fn is_used_up(&self, attempts: u32) -> bool {
+    /// Returns whether no attempt is left after this many.
+    pub fn is_used_up(&self, attempts: u32) -> bool {
         self.attempts_max != u32::MAX && attempts >= self.attempts_max
     }
 }
@@ -208,6 +230,13 @@ impl StoredTask {
     /// Returns the operations that move the task to another key of its queue, unless it has changed.
     pub fn relocate(&self, to: QueueKey, record: &v1::TaskRecord) -> Vec<v1::Operation> {
         self.move_value(to, record.encode_to_vec().into())
+    }
+
+    fn bury(&self, record: v1::TaskRecord, reason: &str) -> Vec<v1::Operation> {
+        // A dead letter may fill its value.
+        let room = if record.body.len() <= BODY_BYTES_MAX { REASON_BYTES_MAX } else { 0 };
+        let reason = reason[..reason.floor_char_boundary(room)].to_owned();
+        self.relocate(QueueKey::Dead(self.id), &v1::TaskRecord { reason, ..unheld(record) })
     }
 
     fn move_value(&self, to: QueueKey, value: Bytes) -> Vec<v1::Operation> {
@@ -289,11 +318,11 @@ impl Receipt {
 
     /// Returns the operations that settle `task`, which [`Receipt::find`] has returned. If the task
     /// is to be extended, the last one writes the [`v1::LeaseRecord`].
-    pub fn settle(&self, task: &StoredTask, how: Settlement, now_ms: u64) -> Vec<v1::Operation> {
+    pub fn settle(&self, task: &StoredTask, how: &Settlement, now_ms: u64) -> Vec<v1::Operation> {
         let record = || decode(task.value.clone()).unwrap_or_else(|wrapped| wrapped);
         let lease_key = || QueueKey::Lease(self.id).encode(task.queue());
         let mut operations = match (how, self.backoff_ms) {
-            (Settlement::Extend(lease_ms), _) => {
+            (&Settlement::Extend(lease_ms), _) => {
                 let due_ms = after(now_ms, lease_ms);
                 let mut operations = task.relocate(QueueKey::Due(due_ms, self.id), &record());
                 let lease = v1::LeaseRecord { taken_version: self.version, due_ms };
@@ -302,12 +331,15 @@ impl Receipt {
                 return operations;
             }
             (Settlement::Finish, _) => vec![delete(task.key.clone(), if_version(task.version))],
-            (Settlement::Fail(delay_ms), Some(backoff_ms)) => {
+            (Settlement::Fail(delay_ms, _), Some(backoff_ms)) => {
                 let key = QueueKey::Due(after(now_ms, delay_ms.unwrap_or(backoff_ms)), self.id);
-                task.relocate(key, &released(record()))
+                task.relocate(key, &unheld(record()))
             }
-            (Settlement::Fail(_), None) => {
-                task.relocate(QueueKey::Dead(self.id), &released(record()))
+            (Settlement::Fail(_, reason), None) => task.bury(record(), reason),
+            (&Settlement::Release(delay_ms), _) => {
+                let mut record = unheld(record());
+                record.attempts = record.attempts.saturating_sub(1);
+                task.relocate(QueueKey::Due(after(now_ms, delay_ms), self.id), &record)
             }
         };
         operations.extend((task.version != self.version).then(|| delete(lease_key(), None)));
@@ -354,7 +386,10 @@ impl v1::QueueRequest {
                 (&it.receipt, Settlement::Extend(or_default(it.lease_ms, LEASE_MS_DEFAULT)))
             }
             Kind::Finish(it) => (&it.receipt, Settlement::Finish),
-            Kind::Fail(it) => (&it.receipt, Settlement::Fail(it.delay_ms)),
+            Kind::Fail(it) if it.release => {
+                (&it.receipt, Settlement::Release(it.delay_ms.unwrap_or(0)))
+            }
+            Kind::Fail(it) => (&it.receipt, Settlement::Fail(it.delay_ms, it.reason.clone())),
             Kind::Take(_) | Kind::Wait(_) => return None,
         })
     }
@@ -393,7 +428,7 @@ pub fn pushed_id(id: &v1::RequestId) -> u128 {
     u128::from(id.sequence) << 64 | u128::from(hash)
 }
 
-fn released(record: v1::TaskRecord) -> v1::TaskRecord {
+fn unheld(record: v1::TaskRecord) -> v1::TaskRecord {
     v1::TaskRecord { taken_ms: 0, ..record }
 }
 
@@ -428,7 +463,7 @@ mod tests {
     /// Returns the delay of a task that is found at 5 s; 0 if it is taken, and `None` if it is dead.
     fn delay_ms(attempts_max: u32, task: &StoredTask, stagger: &mut Stagger) -> Option<u64> {
         let terms = Terms::of(&v1::TakeRequest { attempts_max, ..Default::default() }).unwrap();
-        match terms.judge(task, 5_000, stagger) {
+        match terms.judge(task, 5_000, true, stagger) {
             Fate::Taken(_) => Some(0),
             Fate::Moved(operations) => Some(parse_due(&operations[1].key)?.0 - 5_000),
         }
@@ -445,6 +480,41 @@ mod tests {
         let first =
             |most, attempts| delay_ms(most, &expired(attempts, 1_000), &mut Stagger::default());
         assert_eq!([first(10, 8), first(2, 1)], [Some(8_000), Some(2_000)]);
+    }
+
+    #[test]
+    fn an_overdue_task_is_delayed_only_beside_another() {
+        let terms = Terms::of(&v1::TakeRequest { attempts_max: 2, ..Default::default() }).unwrap();
+        let due_ms = |now_ms, is_alone| match terms.judge(
+            &expired(1, 1_000),
+            now_ms,
+            is_alone,
+            &mut Stagger::default(),
+        ) {
+            Fate::Taken(_) => None,
+            Fate::Moved(operations) => Some(parse_due(&operations[1].key).unwrap().0),
+        };
+        let found = [due_ms(6_000, true), due_ms(7_000, true), due_ms(7_000, false)];
+        assert_eq!(found, [Some(7_000), None, Some(9_000)]);
+    }
+
+    #[test]
+    fn a_release_restores_the_attempt_and_a_dead_task_keeps_its_reason() {
+        let terms = Terms::of(&v1::TakeRequest { attempts_max: 1, ..Default::default() }).unwrap();
+        let (task, receipt) = (expired(1, 1_000), terms.receipt((5_000, 7), 1, 1));
+        let stored = |mut operations: Vec<v1::Operation>| {
+            let v1::Operation { key, kind, .. } = operations.remove(1);
+            let Some(operation::Kind::Put(put)) = kind else { panic!("{kind:?}") };
+            let record = decode(put.value).unwrap();
+            (parse_due(&key).map(|it| it.0), record.attempts, record.reason)
+        };
+        let settled = |how| stored(receipt.settle(&task, &how, 2_000));
+        assert_eq!(settled(Settlement::Release(30)), (Some(2_030), 0, String::new()));
+        assert_eq!(settled(Settlement::Fail(None, "€".repeat(999))), (None, 1, "€".repeat(341)));
+        let Fate::Moved(buried) = terms.judge(&task, 5_000, true, &mut Stagger::default()) else {
+            panic!("the task has no attempt left");
+        };
+        assert_eq!(stored(buried), (None, 1, LEASE_RAN_OUT.to_owned()));
     }
 
     #[test]

@@ -764,7 +764,8 @@ type QueueServiceClient interface {
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// Deletes a task that is done.
 	Finish(ctx context.Context, in *FinishRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
-	// Ends an attempt. The task comes again later, or is dead if the attempt was its last.
+	// Ends an attempt. The task comes again later, or is dead if the attempt was its last. A task
+	// that is released keeps the attempt.
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// Waits until a task is due, and takes nothing. Each task ends the wait of one caller, which should
 	// then call Take. Unlike a Take that waits, it can be cancelled without harm. Needs the role scan.
@@ -853,7 +854,8 @@ type QueueServiceServer interface {
 	Extend(context.Context, *ExtendRequest) (*LeaseResponse, error)
 	// Deletes a task that is done.
 	Finish(context.Context, *FinishRequest) (*LeaseResponse, error)
-	// Ends an attempt. The task comes again later, or is dead if the attempt was its last.
+	// Ends an attempt. The task comes again later, or is dead if the attempt was its last. A task
+	// that is released keeps the attempt.
 	Fail(context.Context, *FailRequest) (*LeaseResponse, error)
 	// Waits until a task is due, and takes nothing. Each task ends the wait of one caller, which should
 	// then call Take. Unlike a Take that waits, it can be cancelled without harm. Needs the role scan.

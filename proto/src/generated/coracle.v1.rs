@@ -1247,6 +1247,9 @@ pub struct TaskRecord {
     /// When its worker took it, in milliseconds since 1970; 0 once that attempt has failed.
     #[prost(uint64, tag = "4")]
     pub taken_ms: u64,
+    /// Why the last attempt of a dead task has failed; empty if that is not known.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Where an extension has moved a task: the value of the key NAME/lease/ID. It has the version of
 /// the task's key, and expires ten minutes after the lease.
@@ -1405,6 +1408,13 @@ pub struct FailRequest {
     /// As in PushRequest.
     #[prost(string, tag = "5")]
     pub keyspace: ::prost::alloc::string::String,
+    /// Hands the task back, so that this attempt does not count. Without delay_ms, the task is due at
+    /// once. Needs the cluster's active version 7.
+    #[prost(bool, tag = "6")]
+    pub release: bool,
+    /// Why the attempt has failed. If it was the last, the dead task keeps the first 1,024 bytes.
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The result of Extend, Finish and Fail.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3063,7 +3073,8 @@ pub mod queue_service_client {
                 .insert(GrpcMethod::new("coracle.v1.QueueService", "Finish"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends an attempt. The task comes again later, or is dead if the attempt was its last.
+        /// Ends an attempt. The task comes again later, or is dead if the attempt was its last. A task
+        /// that is released keeps the attempt.
         pub async fn fail(
             &mut self,
             request: impl tonic::IntoRequest<super::FailRequest>,
@@ -3145,7 +3156,8 @@ pub mod queue_service_server {
             &self,
             request: tonic::Request<super::FinishRequest>,
         ) -> std::result::Result<tonic::Response<super::LeaseResponse>, tonic::Status>;
-        /// Ends an attempt. The task comes again later, or is dead if the attempt was its last.
+        /// Ends an attempt. The task comes again later, or is dead if the attempt was its last. A task
+        /// that is released keeps the attempt.
         async fn fail(
             &self,
             request: tonic::Request<super::FailRequest>,

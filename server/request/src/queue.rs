@@ -111,6 +111,9 @@ pub(crate) fn resolve(
             | Kind::Fail(v1::FailRequest { request_id, .. }),
         ) => {
             let (receipt, how) = request.settlement().expect("these kinds settle a task");
+            if let Settlement::Release(_) = how {
+                formats::require(map.active_version(), formats::TASK_RELEASE, "a task's release")?;
+            }
             Action::Settle { id: checked_id(request_id)?, receipt: Receipt::decode(receipt)?, how }
         }
         Some(Kind::Wait(wait)) => {
@@ -186,7 +189,7 @@ impl Attempt<'_> {
             let queue = self.queue.to_owned();
             let task = self.read(move |get| receipt.find(&queue, get)).await?;
             let operations = match &task {
-                Some(task) => receipt.settle(task, how, self.now_ms()?),
+                Some(task) => receipt.settle(task, &how, self.now_ms()?),
                 None => vec![receipt.check(self.queue)],
             };
             match self.write(id, &operations, Bytes::new()).await? {

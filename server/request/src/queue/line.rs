@@ -81,6 +81,8 @@ struct State {
     head: Head,
     waiters: Waiters,
     stagger: Stagger,
+    /// When a take has first read a task since the line began, or since a take's write failed.
+    serves_since_ms: Option<u64>,
     used: Instant,
     has_ended: bool,
 }
@@ -139,8 +141,8 @@ impl Attempt<'_> {
             return Err(Fault::new(Reason::Overloaded, message).with_retry_after(TICK).into());
         }
         let (head, used) = (Head::new(self.queue, HEAD_KEYS_MIN), Instant::now());
-        let (waiters, stagger) = Default::default();
-        let state = Mutex::new(State { head, waiters, stagger, used, has_ended: false });
+        let (waiters, stagger, serves_since_ms, has_ended) = Default::default();
+        let state = Mutex::new(State { head, waiters, stagger, serves_since_ms, used, has_ended });
         let (has_work, scanned) = (Notify::new(), watch::Sender::new(Ok(())));
         let line = Arc::new(Line { name: name.clone(), entity, tenure, state, has_work, scanned });
         lines.insert(name, line.clone());
@@ -212,8 +214,19 @@ impl Line {
     }
 
     /// Decides what a take does with a due task.
-    pub(super) fn judge(&self, terms: &Terms, task: &StoredTask, now_ms: u64) -> Fate {
-        terms.judge(task, now_ms, &mut self.state.lock().stagger)
+    pub(super) fn judge(
+        &self,
+        terms: &Terms,
+        task: &StoredTask,
+        now_ms: u64,
+        is_alone: bool,
+    ) -> Fate {
+        terms.judge(task, now_ms, is_alone, &mut self.state.lock().stagger)
+    }
+
+    /// Returns the time from which the queue has had no outage. Call it after a successful read.
+    pub(super) fn serves_since_ms(&self, now_ms: u64) -> u64 {
+        *self.state.lock().serves_since_ms.get_or_insert(now_ms)
     }
 
     /// Calls `act` once the head knows which task is due next at `now_ms`.
@@ -381,6 +394,7 @@ impl Drop for Claim {
         let mut state = self.line.state.lock();
         self.take.iter().for_each(|take| state.waiters.wake_retries(take));
         if !self.keys.is_empty() {
+            state.serves_since_ms.take_if(|_| self.take.is_some());
             self.keys.drain(..).for_each(|key| state.head.insert(key));
             self.line.has_work.notify_one();
         }

@@ -8,12 +8,17 @@ use coracle_proto::queue_keys::{self, QueueKey};
 use coracle_proto::{queue, v1};
 use coracle_raft::command::RequestId;
 use coracle_storage_env::Mutant;
+use prost::Message;
 
 use super::line::Claim;
 use super::{Attempt, Get, Noted};
 use crate::commit::locked::locked;
 use crate::error::ServeError;
 use crate::response;
+
+/// Time after a take for which its retry is awaited after an outage: that for which a shard keeps
+/// the take's result.
+const RETRY_AWAITED_MS: u64 = 600_000;
 
 /// The oldest due tasks.
 struct Gathered {
@@ -95,7 +100,12 @@ impl Attempt<'_> {
             found.keys.drain(..stored.len());
             for task in stored.into_iter().flatten().filter(|it| seen.insert(it.key.clone())) {
                 bytes += task.value.len();
-                match line.judge(terms, &task, now_ms) {
+                let since_ms = line.serves_since_ms(self.now_ms()?);
+                let fate = match reprieve_ms(terms, &task, now_ms, since_ms) {
+                    Some(lease_ms) => Fate::Moved(self.prolong(terms, &task, lease_ms).await?),
+                    None => line.judge(terms, &task, now_ms, tasks.is_empty()),
+                };
+                match fate {
                     Fate::Taken(record) => {
                         claim.keys.push(task.key.clone());
                         tasks.push((task, record));
@@ -108,6 +118,21 @@ impl Attempt<'_> {
             }
         }
         Ok(Gathered { tasks, claim, moves, moved })
+    }
+
+    /// Returns the operations that extend a task's lease for its holder, whose receipt stays valid.
+    async fn prolong(
+        &self,
+        terms: &Terms,
+        task: &StoredTask,
+        lease_ms: u64,
+    ) -> Result<Vec<v1::Operation>, ServeError> {
+        let key = QueueKey::Lease(task.id).encode(self.queue);
+        let lease = self.read(move |get| get(&key)).await?.filter(|it| it.version == task.version);
+        let lease = lease.and_then(|it| v1::LeaseRecord::decode(it.value).ok());
+        let version = lease.map_or(task.version, |it| it.taken_version);
+        let receipt = terms.receipt((task.due_ms, task.id), version, 1);
+        Ok(receipt.settle(task, &Settlement::Extend(lease_ms), self.now_ms()?))
     }
 
     /// Returns the tasks that an earlier attempt of a take has got, and that it still holds. Renews
@@ -133,7 +158,7 @@ impl Attempt<'_> {
                 if end_ms.saturating_sub(now_ms) <= terms.lease_ms / 2 {
                     renewals.extend(receipt.settle(
                         task,
-                        Settlement::Extend(terms.lease_ms),
+                        &Settlement::Extend(terms.lease_ms),
                         now_ms,
                     ));
                     end_ms = queue::after(now_ms, terms.lease_ms);
@@ -145,6 +170,18 @@ impl Attempt<'_> {
             }
         }
     }
+}
+
+/// Returns the time for which a task whose last lease has run out is not yet buried. Its take may
+/// have committed only at `since_ms`, when an outage ended, so its worker gets a lease to fetch it.
+fn reprieve_ms(terms: &Terms, task: &StoredTask, now_ms: u64, since_ms: u64) -> Option<u64> {
+    let left_ms = queue::after(since_ms, terms.lease_ms).saturating_sub(now_ms);
+    if left_ms == 0 {
+        return None;
+    }
+    let v1::TaskRecord { attempts, taken_ms, .. } = queue::decode(task.value.clone()).ok()?;
+    let is_awaited = (now_ms.saturating_sub(RETRY_AWAITED_MS).max(1)..since_ms).contains(&taken_ms);
+    (is_awaited && terms.is_used_up(attempts)).then_some(left_ms)
 }
 
 /// Reads the first of `keys`, until their values have filled `room`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::formats::{NEWEST, SHARD_COMMITS};
+use coracle_proto::formats::{NEWEST, SHARD_COMMITS, TASK_RELEASE};
 use coracle_proto::queue::new_record;
 use coracle_proto::queue_keys::{BODY_BYTES_MAX, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
@@ -17,6 +17,7 @@ use coracle_proto::v1::queue_request::Kind;
 use coracle_server_request::context::RequestContext;
 use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
+use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use crate::service_commit::{add, batch, item, stop_at};
@@ -253,6 +254,40 @@ async fn a_task_is_dead_after_its_last_attempt_and_so_is_a_value_that_is_no_task
     }
     assert_eq!(jobs.keys().await, ["dead", "dead"]);
     jobs.nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_buries_no_task_for_a_lease() {
+    let jobs = Jobs::start().await;
+    let taken_ms = jobs.now_ms() - 9_000;
+    let record = v1::TaskRecord { attempts: 1, taken_ms, ..Default::default() };
+    let put = v1::PutOperation { value: record.encode_to_vec().into(), ttl_ms: 0 };
+    let kind = Some(v1::operation::Kind::Put(put));
+    jobs.write(vec![v1::Operation { kind, ..jobs.push_of(taken_ms + 5_000, 1, "") }]).await;
+    let take = v1::TakeRequest { attempts_max: 1, lease_ms: 5_000, ..jobs.request(1) };
+    for section in ["due", "due", "dead"] {
+        assert_eq!(jobs.take(take.clone()).await, []);
+        assert_eq!(jobs.keys().await[0], section);
+        sleep(3 * SECOND).await;
+    }
+    jobs.nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_restores_the_attempt_once_its_version_is_active() {
+    for version in [TASK_RELEASE - 1, TASK_RELEASE] {
+        let jobs = Jobs::start_at(version).await;
+        jobs.push(1, 1).await;
+        let take = v1::TakeRequest { attempts_max: 1, ..jobs.request(1) };
+        let (queue, receipt) = (jobs.name.clone(), jobs.take(take.clone()).await.remove(0).receipt);
+        let release = v1::FailRequest { queue, receipt, release: true, ..Default::default() };
+        let released = jobs.call(Kind::Fail(release)).await;
+        match version {
+            TASK_RELEASE => assert_eq!(jobs.take(take).await[0].attempt, 1),
+            _ => assert_eq!(released.unwrap_err().reason, Reason::Unsupported),
+        }
+        jobs.nodes.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

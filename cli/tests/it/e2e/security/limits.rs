@@ -199,7 +199,7 @@ async fn quota_of_queues(cluster: &Cluster) {
             request_id,
             receipt: receipt(1),
             delay_ms,
-            keyspace: String::new(),
+            ..Default::default()
         };
         let responses: [v1::LeaseResponse; 3] = [
             wire.call("QueueService/Extend", &extend).await.unwrap(),
