@@ -27,6 +27,10 @@ const (
 	queuesKeyspace = "queues"
 	// queueCallsVersion is the active version from which nodes hand out tasks.
 	queueCallsVersion = 6
+	// releaseVersion is the active version from which nodes take a task back.
+	releaseVersion = 7
+	// reasonBytesMax limits the reason that a dead task keeps.
+	reasonBytesMax = 1024
 	// bodyBytesMax limits a task, which every take writes again.
 	bodyBytesMax = 64 << 10
 	// takeTasksMax is the most tasks that a node returns for one take.
@@ -486,23 +490,47 @@ func (t *Task) Done(ctx context.Context) error {
 }
 
 // Fail is [Task.RetryAfter] with the queue's backoff.
-func (t *Task) Fail(ctx context.Context) error {
+func (t *Task) Fail(ctx context.Context) error { return t.FailWith(ctx, "") }
+
+// FailWith is [Task.Fail] with a reason, of which a dead task keeps the first 1,024 bytes.
+func (t *Task) FailWith(ctx context.Context, reason string) error {
 	retries := t.queue.Retries.orDefaults()
 	delay := retries.BackoffMin
 	for attempt := uint32(1); attempt < t.Attempt && delay < retries.BackoffMax; attempt++ {
 		delay *= 2
 	}
-	return t.RetryAfter(ctx, min(delay, retries.BackoffMax))
+	reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytesMax)], "")
+	return t.fail(ctx, min(delay, retries.BackoffMax), &v1.FailRequest{Reason: reason})
 }
 
 // RetryAfter makes the task due again after the delay, or dead if this was its last attempt.
 // `coracle queue` lists dead tasks and retries them.
 func (t *Task) RetryAfter(ctx context.Context, delay time.Duration) error {
-	fail := &v1.FailRequest{Queue: t.queue.name, Receipt: t.hold.receipt, DelayMs: proto.Uint64(millis(delay))}
+	return t.fail(ctx, delay, &v1.FailRequest{})
+}
+
+// Release hands the task back: it is due again after the delay, and this attempt does not count. It
+// fails with [Unsupported] until an upgrade from 0.6.0 is finalized.
+func (t *Task) Release(ctx context.Context, delay time.Duration) error {
+	if t.queue.client.cluster.routes.Load().GetActiveVersion() < releaseVersion {
+		return refusal(Unsupported, "a task's release needs active version %d: upgrade every node, "+
+			"then run `coracle upgrade finalize`", releaseVersion)
+	}
+	return t.fail(ctx, delay, &v1.FailRequest{Release: true})
+}
+
+// fail completes and sends the request.
+func (t *Task) fail(ctx context.Context, delay time.Duration, fail *v1.FailRequest) error {
+	fail.Queue, fail.Receipt, fail.DelayMs = t.queue.name, t.hold.receipt, proto.Uint64(millis(delay))
 	fail.Keyspace = t.queue.wireKeyspace()
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Fail{Fail: fail}}
 	return t.change(ctx, "fail", request, &fail.RequestId, func(s *storedTask) error {
-		if s.record.TakenMs = 0; s.isUsedUp() {
+		if s.record.TakenMs = 0; fail.Release {
+			s.record.Attempts = t.Attempt - 1
+		} else if s.isUsedUp() {
+			if len(s.record.Body) <= bodyBytesMax { // A dead letter may fill its value.
+				s.record.Reason = fail.Reason
+			}
 			return s.bury(ctx)
 		}
 		return s.postpone(ctx, &call{}, delay)

@@ -15,6 +15,10 @@ import (
 // extensionsPerLease is how often a worker extends a lease within its length, so that one may fail.
 const extensionsPerLease = 3
 
+// takePatience is how long a worker repeats a take under one request id: as long as a shard keeps
+// its result. Under a new id, the tasks of the first would lose an attempt unseen.
+const takePatience = 10 * time.Minute
+
 // WorkOptions has the settings of [Queue.Work]. A zero field has its default.
 type WorkOptions struct {
 	// Concurrency is how many handlers run at a time. Default 1.
@@ -31,7 +35,7 @@ type WorkOptions struct {
 
 // Work calls handle for each task, and extends the task's lease meanwhile. If handle returns nil, the
 // task is done. An error or a panic fails the attempt, and is logged through [log/slog]. A handler may
-// also answer by itself, as with [Task.RetryAfter].
+// also answer by itself, as with [Task.Release].
 //
 // When the context ends, the worker stops: it takes no further task, lets the running handlers end,
 // answers their tasks and returns nil. So a handler's context does not end with it, but only at the
@@ -64,12 +68,16 @@ func (q *Queue) Work(ctx context.Context, options WorkOptions, handle func(conte
 			awaitEnd(nil)
 			continue
 		}
-		limited, cancel := q.withPatience(ctx)
+		limited, cancel := context.WithTimeout(ctx, takePatience)
 		if options.Drain {
 			cancel()
 			limited, cancel = context.WithTimeout(ctx, q.client.cluster.timeout())
 		}
+		slow := time.AfterFunc(q.client.cluster.timeout(), func() {
+			slog.Warn("coracle: a take has no result yet, and the worker keeps trying", "queue", q.name)
+		})
 		tasks, err := q.take(limited, slots-running)
+		slow.Stop()
 		cancel()
 		for _, task := range tasks {
 			running++
@@ -113,7 +121,7 @@ func (t *Task) work(ctx context.Context, limit time.Duration, handle func(contex
 	answer := t.Done
 	if err := t.supervise(ctx, limit, handle); err != nil {
 		log("a task has failed", err)
-		answer = t.Fail
+		answer = func(ctx context.Context) error { return t.FailWith(ctx, err.Error()) }
 	}
 	ctx, cancel := t.queue.withPatience(ctx)
 	defer cancel()

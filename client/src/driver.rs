@@ -50,6 +50,7 @@ mod response;
 
 use clock::ClockCheck;
 pub(crate) use direct::DirectGet;
+pub(crate) use queues::Patience;
 use queues::PushOrder;
 
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.

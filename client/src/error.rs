@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::limits::{KeyspaceNameError, LimitError};
 pub use coracle_proto::reason::Outcome;
 use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
@@ -87,6 +88,7 @@ pub(crate) struct ErrorInner {
     pub(crate) attempts: u32,
     pub(crate) request_id: Option<RequestId>,
     pub(crate) fault: Option<Fault>,
+    pub(crate) key: Option<Bytes>,
 }
 
 impl Error {
@@ -106,6 +108,7 @@ impl Error {
             attempts: 0,
             request_id: None,
             fault: None,
+            key: None,
         })
     }
 
@@ -130,6 +133,7 @@ impl Error {
             attempts,
             request_id: None,
             fault: Some(fault),
+            key: None,
         })
     }
 
@@ -137,6 +141,11 @@ impl Error {
     pub(crate) fn wrong_response(is_write: bool) -> Error {
         let fault = Fault::new(Reason::Internal, "the response does not match the request");
         Error::from_fault(fault, 1, is_write)
+    }
+
+    /// Names the key that has caused the error.
+    pub(crate) fn with_key(self, key: Option<Bytes>) -> Error {
+        Error::new(ErrorInner { key, ..ErrorInner::clone(&self.0) })
     }
 
     pub(crate) fn fault(&self) -> Option<&Fault> {
@@ -195,6 +204,19 @@ impl Error {
                 | ErrorKind::TransactionConflict
         );
         is_transient && self.0.outcome == Outcome::NotApplied
+    }
+
+    /// Returns the key of a transaction's first false condition, or of a lone increment that a
+    /// node has refused as invalid.
+    pub fn key(&self) -> Option<&Bytes> {
+        self.0.key.as_ref()
+    }
+
+    /// Returns whether the error lasts until the program, its credentials or its grants change.
+    pub(crate) fn is_final(&self) -> bool {
+        use ErrorKind::{Closed, InvalidArgument, NotAllowed, NotFound};
+        matches!(self.kind(), Closed | InvalidArgument | NotAllowed | NotFound)
+            || matches!(self.kind(), ErrorKind::Unauthenticated | ErrorKind::Unsupported)
     }
 
     /// Returns the delay that the server requested before a retry.

@@ -35,6 +35,8 @@ mod worker;
 pub use coracle_proto::queue_keys::BODY_BYTES_MAX;
 pub use retries::Retries;
 pub use task::{Task, TaskId};
+#[doc(hidden)]
+pub use worker::{Answer, Interruption};
 pub use worker::{TakenTask, Worker};
 
 use own_moves::OwnMoves;
@@ -78,6 +80,7 @@ pub struct WaitingTask {
 
 /// A task that has used up its attempts.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct DeadTask {
     /// The id that the push returned.
     pub id: TaskId,
@@ -87,6 +90,8 @@ pub struct DeadTask {
     pub attempts: u32,
     /// When it was pushed, in milliseconds since 1970.
     pub created_ms: u64,
+    /// Why its last attempt has failed; empty if that is not known.
+    pub reason: String,
 }
 
 /// The numbers of a queue's tasks.
@@ -246,8 +251,8 @@ impl Queue {
             store::read_all(scan.limit(limit as u64)).await.map_err(self.explain())?;
         let dead = entries.into_iter().filter_map(|entry| {
             let (_, QueueKey::Dead(id)) = QueueKey::parse(&entry.key)? else { return None };
-            let v1::TaskRecord { body, attempts, created_ms, .. } = decode(entry.value);
-            Some(DeadTask { id: TaskId(id), body, attempts, created_ms })
+            let v1::TaskRecord { body, attempts, created_ms, reason, .. } = decode(entry.value);
+            Some(DeadTask { id: TaskId(id), body, attempts, created_ms, reason })
         });
         Ok(dead.collect())
     }
@@ -355,7 +360,8 @@ impl Queue {
 /// Makes the dead task at `key` due now. Returns false unless the key still has this `version`.
 async fn revive(tasks: &Tasks, key: Bytes, value: Bytes, version: Version) -> Result<bool, Error> {
     let Some((_, QueueKey::Dead(id))) = QueueKey::parse(&key) else { return Ok(false) };
-    let record = v1::TaskRecord { attempts: 0, taken_ms: 0, ..decode(value) };
+    let record =
+        v1::TaskRecord { attempts: 0, taken_ms: 0, reason: String::new(), ..decode(value) };
     let due = QueueKey::Due(tasks.now_ms().await?, id).encode(&tasks.queue);
     let put = Operation::put(due, record.encode_to_vec());
     let outcome = tasks.keyspace.batch([Operation::delete(key).if_version(version), put]).await?;

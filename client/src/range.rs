@@ -315,6 +315,7 @@ impl RangeDeleter {
             attempts: 0,
             request_id: None,
             fault: None,
+            key: None,
         })
     }
 }

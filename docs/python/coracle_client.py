@@ -28,6 +28,8 @@ from coracle.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 
 # Timeouts in seconds: per attempt, and per call including retries.
 ATTEMPT_TIMEOUT, CALL_TIMEOUT = 2.0, 20.0
+# Further seconds for a take with an unknown outcome: a shard keeps its result for ten minutes.
+TAKE_PATIENCE: float = 540.0
 # Seconds for which calls prefer other nodes to one that gave no answer.
 AVOID_TIME = 30.0
 # Longest wait for a task that a node allows, in milliseconds.
@@ -280,7 +282,10 @@ class Client:
                 failure.outcome = outcome
                 attempt += 1
                 wait = failure.retry_after + random.uniform(0, min(0.01 * 2**attempt, 1.0))
-                if not (renews or failure.passes()) or time.monotonic() + wait > deadline:
+                # Only this id can fetch the tasks that a take may have got.
+                patience = TAKE_PATIENCE if method == "Take" and outcome == "unknown" else 0
+                is_late = time.monotonic() + wait > deadline + patience
+                if not (renews or failure.passes()) or is_late:
                     raise failure from error
             time.sleep(wait)
             if renew and renews:

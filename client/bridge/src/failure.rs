@@ -28,6 +28,8 @@ pub struct Details {
     pub retry_after: Option<Duration>,
     /// Name of the exceeded limit.
     pub limit: Option<String>,
+    /// See [`Error::key`]. Bytes that are no UTF-8 are replaced.
+    pub key: Option<String>,
     /// Shard of the last attempt.
     pub shard: Option<u64>,
     /// Node of the last attempt.
@@ -55,6 +57,7 @@ impl Failure {
             retryable: is_transient && outcome == Outcome::NotApplied,
             retry_after: None,
             limit: None,
+            key: None,
             shard: None,
             node: None,
             attempts: 0,
@@ -102,6 +105,7 @@ impl From<Error> for Failure {
             retryable: error.is_retryable(),
             retry_after: error.retry_after(),
             limit: error.limit().map(str::to_owned),
+            key: error.key().map(|key| String::from_utf8_lossy(key).into_owned()),
             shard: error.shard().map(|shard| shard.0),
             node: error.node().map(|node| node.0),
             attempts: error.attempts(),

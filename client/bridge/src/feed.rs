@@ -3,20 +3,17 @@
 //! A task owns each, and serves the requests for its number until that is given up. Streams are
 //! read only on request, so a slow consumer holds one batch and the Rust client's own buffers.
 
-use std::pin::pin;
 use std::time::Duration;
 
-use coracle_client::queue::Retries;
+use coracle_client::queue::{Answer, Interruption, Retries};
 use coracle_client::subscription::{Delivery, Member, Message, Subscription};
 use coracle_client::watch::Watch;
 use coracle_client::{Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream};
-use coracle_proto::queue::WAIT_MAX;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::failure::Failure;
-use crate::locks::{RETRY_PAUSE, is_passing};
 use crate::named::{Named, Value};
 use crate::pending::{Caller, Holding, PendingCalls, Request};
 use crate::settings::set;
@@ -33,8 +30,11 @@ const LEASE_DEFAULT: Duration = Duration::from_secs(30);
 /// Shortest lease. Each third of a lease costs a write.
 const LEASE_MIN: Duration = Duration::from_secs(1);
 
-/// Growth of a worker's pause with each take that finds nothing, although a task seemed due.
-const MISS_PAUSE: Duration = Duration::from_millis(10);
+/// Longest wait of `left`. A member that takes longer goes on leaving in the background.
+const LEAVE_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The reason of a task that the program has seen and given up.
+const DROPPED: &str = "its worker has dropped it without an answer";
 
 type Requests = mpsc::UnboundedReceiver<Request>;
 
@@ -67,7 +67,12 @@ pub(crate) fn open(
         }
         "subscribe" => {
             let member = subscription(caller, keyspace, named).stream();
-            keep(calls, id, |requests| own_member(member, requests))
+            let members = calls.members.clone();
+            members.send_if_modified(|members| members.insert(id));
+            keep(calls, id, |requests| async move {
+                own_member(member, requests).await;
+                members.send_if_modified(|members| members.remove(&id));
+            })
         }
         _ => {
             let worker = QueueWorker::new(keyspace, named)?;
@@ -76,8 +81,16 @@ pub(crate) fn open(
     }
 }
 
-/// Runs `next` for a stream, or `done`, `fail` or `extend` for a delivery or task. The last three
-/// answer false if that has ended.
+/// Runs `left`, which waits until a member that was given up has stored its acknowledgements.
+pub(crate) async fn await_leave(caller: Caller<'_>, named: &Named) -> Value {
+    let number = named.count("number").unwrap_or_default();
+    let mut members = caller.calls.members.subscribe();
+    let left = members.wait_for(|members| !members.contains(&number));
+    Value::Flag(timeout(LEAVE_WAIT_MAX, left).await.is_ok())
+}
+
+/// Runs `next` for a stream, `done` or `fail` for a delivery or task, `extend` for a delivery, or
+/// `release`, `held` or `lost` for a task. All but `next` answer false if that has ended.
 pub(crate) async fn ask(caller: Caller<'_>, named: Named) -> Result<Value, Failure> {
     let (number, is_next) = (named.count("number").unwrap_or_default(), named.call == "next");
     let (reply, replied) = oneshot::channel();
@@ -257,7 +270,7 @@ impl QueueWorker {
     }
 
     /// Takes a task, or none if the queue is drained. Like [`wanted`], it returns `None` to end the
-    /// stream, but only between takes: the task of a dropped take would sit out its lease.
+    /// stream, but it first awaits a take in flight.
     async fn take(
         &self,
         request: &mut Request,
@@ -268,78 +281,65 @@ impl QueueWorker {
         {
             return Some(Err(error));
         }
-        let mut pause = Duration::ZERO;
-        loop {
-            wanted(request, requests, std::future::ready(())).await?;
-            match self.queue.try_take(1).await.map(|mut tasks| tasks.pop()) {
-                Ok(None) => {}
-                Err(error) if self.outlasts(&error) => pause = RETRY_PAUSE,
-                result => return Some(result),
-            }
-            match wanted(request, requests, self.wait(pause)).await? {
-                Ok(true) => pause = RETRY_PAUSE.min(pause + MISS_PAUSE),
-                result => return Some(result.map(|_| None)),
-            }
-        }
-    }
-
-    /// Pauses, and waits until a task is probably due. A worker that drains only looks.
-    async fn wait(&self, pause: Duration) -> Result<bool, Error> {
-        sleep(pause).await;
-        loop {
-            match self.queue.wait(if self.drains { Duration::ZERO } else { WAIT_MAX }).await {
-                Ok(false) if !self.drains => {}
-                Err(error) if self.outlasts(&error) => sleep(RETRY_PAUSE).await,
-                result => return result,
-            }
-        }
-    }
-
-    /// Returns whether the worker waits out this error. One that drains must end, or the runs of a
-    /// cron job would pile up during an outage.
-    fn outlasts(&self, error: &Error) -> bool {
-        !self.drains && is_passing(error)
+        let stop = wanted(request, requests, std::future::pending::<()>()).map(drop);
+        let taken = self.queue.take_for_worker(|| 1, self.drains, stop).await.transpose()?;
+        Some(taken.map(|mut tasks| tasks.pop()))
     }
 }
 
-/// Extends the lease until the task is answered. It fails if it is given up, or at the time limit.
+/// Holds a task until it is answered. If it is given up, it fails, or is handed back unless the
+/// program has accepted it.
 async fn own_task(
     mut task: Task,
     lease: Duration,
     limit: Option<Duration>,
     mut requests: Requests,
 ) {
-    let mut overdue = pin!(sleep(limit.unwrap_or(Duration::MAX)));
-    let mut extension = pin!(sleep(lease / 3));
-    let request = loop {
-        tokio::select! {
-            biased;
-            request = requests.recv() => break request,
-            () = &mut overdue, if limit.is_some() => {
-                tracing::warn!(task = %task.id(), "a handler has passed its time limit, and fails");
-                break None;
-            }
-            // After an error the lease may still hold. The next round tells.
-            () = &mut extension => {
-                extension.set(sleep(lease / 3));
-                if matches!(task.extend(lease).await, Ok(false)) {
-                    return;
-                }
+    let (mut is_accepted, mut watchers) = (false, Vec::new());
+    let answering = async {
+        loop {
+            let request = requests.recv().await?;
+            match request.named.call.as_str() {
+                "accept" => is_accepted = true,
+                "held" => drop(request.reply.send(Ok(Value::Flag(true)))),
+                "lost" => watchers.push(request.reply),
+                _ => return Some(request),
             }
         }
     };
-    let Some(Request { named, reply, .. }) = request else {
-        if let Err(error) = task.fail().await {
-            tracing::debug!(%error, "a task was not handed back, and waits for its lease to end");
+    let (answer, reply) = match task.hold(lease, limit.unwrap_or(Duration::MAX), answering).await {
+        Ok(Some(Request { named, reply, .. })) => {
+            let delay = named.duration("delay");
+            let answer = match named.call.as_str() {
+                "done" => Answer::Done,
+                "release" => Answer::Release(delay.unwrap_or_default()),
+                _ => Answer::Fail(named.text("reason").to_owned(), delay),
+            };
+            (answer, Some(reply))
         }
-        return;
+        Err(Interruption::LeaseLost) => return report_loss(watchers, requests).await,
+        _ if !is_accepted => (Answer::Release(Duration::ZERO), None),
+        Ok(None) => (Answer::Fail(DROPPED.to_owned(), None), None),
+        Err(overdue) => (Answer::Fail(overdue.to_string(), None), None),
     };
-    let result = match named.duration("delay") {
-        _ if named.call == "done" => task.done().await,
-        Some(delay) => task.retry_after(delay).await,
-        None => task.fail().await,
-    };
-    drop(reply.send(result.map(Value::Flag).map_err(Failure::from)));
+    drop(watchers);
+    let answered = task.answer(lease, answer).await;
+    if let Some(reply) = reply {
+        drop(reply.send(answered.map(Value::Flag).map_err(Failure::from)));
+    }
+}
+
+/// Answers `lost` with true and all else with false, until the task is given up.
+async fn report_loss(
+    watchers: Vec<oneshot::Sender<Result<Value, Failure>>>,
+    mut requests: Requests,
+) {
+    for watcher in watchers {
+        drop(watcher.send(Ok(Value::Flag(true))));
+    }
+    while let Some(Request { named, reply, .. }) = requests.recv().await {
+        drop(reply.send(Ok(Value::Flag(named.call == "lost"))));
+    }
 }
 
 fn ended() -> Failure {

@@ -133,6 +133,12 @@ impl Handle {
         self.local(Process::current()).calls.cancel(id)
     }
 
+    /// Notes that the program has got the task that this call has answered. Until then, giving the
+    /// task up costs it no attempt.
+    pub fn accept(&self, id: u64) {
+        self.local(Process::current()).calls.accept(id);
+    }
+
     /// Returns whether the lock that this call acquired is still held. A child process holds none
     /// of its parent's locks.
     pub fn is_held(&self, id: u64) -> bool {

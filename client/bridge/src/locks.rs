@@ -18,7 +18,7 @@ use crate::kept_lock::KeptLock;
 use crate::pending::{Caller, Holding, PendingCalls};
 
 /// Pause of a waiter after a failed attempt, which the client has already retried.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// What keeps a waiter from a lock until its turn comes.
 const QUEUED: &str = "earlier callers of this client still wait for it";
@@ -178,7 +178,7 @@ async fn first_value(
 
 /// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an
 /// unknown outcome may be repeated: the client removes what it may have written.
-pub(crate) fn is_passing(error: &Error) -> bool {
+fn is_passing(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Unavailable

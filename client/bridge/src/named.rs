@@ -9,8 +9,8 @@ use coracle_client::{Change, Entry, KeyValue, Version};
 use crate::range::Range;
 
 /// The calls that change nothing, so that their outcome is never unknown.
-const READS: &str =
-    "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume next extend";
+const READS: &str = "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume \
+                     next extend held lost left";
 
 /// The type of an argument.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -55,6 +55,7 @@ pub const ARGUMENTS: &[(&str, &str, Type)] = &[
     ("max", "max", Type::Counter),
     ("entity", "entity", Type::Text),
     ("ring", "ring", Type::Text),
+    ("reason", "reason", Type::Text),
     ("attempts", "attempts", Type::Count),
     ("ttl", "ttlMs", Type::Duration),
     ("cached", "cachedMs", Type::Duration),

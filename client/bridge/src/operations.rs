@@ -31,7 +31,10 @@ pub(crate) async fn run(
     let running = async move {
         let value = match named.call.as_str() {
             "watch" | "subscribe" | "consume" => feed::open(caller, &keyspace, &named),
-            "next" | "done" | "fail" | "extend" => feed::ask(caller, named).await,
+            "next" | "done" | "fail" | "extend" | "release" | "held" | "lost" => {
+                feed::ask(caller, named).await
+            }
+            "left" => Ok(feed::await_leave(caller, &named).await),
             "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "tryIncrement"
             | "list" => on_keys(&keyspace, &named, deadline.explicit()).await,
             "snapshot" if ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name()) => {
@@ -217,6 +220,7 @@ fn dead_task(task: DeadTask) -> Value {
         ("body", Value::Bytes(task.body)),
         ("attempts", Value::Count(task.attempts.into())),
         ("createdMs", Value::Count(task.created_ms)),
+        ("reason", Value::Text(task.reason)),
     ])
 }
 

@@ -2,7 +2,7 @@
 //! that outlast their calls. Callers and the engine's thread share it.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub(crate) struct PendingCalls {
     pub(crate) changed: Notify,
     /// Has a receiver for each task that may still have a lock to release.
     pub(crate) keepers: watch::Sender<()>,
+    /// The numbers of the members that have not left.
+    pub(crate) members: watch::Sender<HashSet<u64>>,
 }
 
 /// The number of a call, and the client's calls, among which it may leave a lock or transaction.
@@ -206,6 +208,12 @@ impl PendingCalls {
         if let Some(Holding::Feed(owner)) = lock(&self.state).holdings.get(&id) {
             drop(owner.send(request));
         }
+    }
+
+    /// Tells the owner of a task that the program has got it.
+    pub(crate) fn accept(self: &Arc<Self>, id: u64) {
+        let named = Named { call: "accept".to_owned(), arguments: Vec::new() };
+        self.pass(id, Request { named, calls: self.clone(), id, reply: oneshot::channel().0 });
     }
 
     /// Gives up what a call has left behind.

@@ -70,6 +70,14 @@ function duration(value, name) {
   throw refuse(name, "a number of milliseconds, from 0 to 100 years", value);
 }
 
+/**
+ * Checks the time until a moment, which may just have become negative.
+ * @type {(value: unknown, name: string) => number}
+ */
+function delay(value, name) {
+  return typeof value === "number" && value < 0 ? 0 : duration(value, name);
+}
+
 /** @type {(value: unknown, name: string) => number} */
 function positiveDuration(value, name) {
   if (typeof value === "number" && value > 0 && value <= DURATION_MS_MAX) return Math.ceil(value);
@@ -250,8 +258,9 @@ const RULES = {
   }),
   member: rules({ signal, onGap: callback }),
   extend: rules({}, { leaseMs: positiveDuration }),
-  push: rules({ ...CALL, delayMs: duration }),
-  delay: rules({ delayMs: duration }),
+  push: rules({ ...CALL, delayMs: delay }),
+  delay: rules({ delayMs: delay }),
+  fail: rules({ delayMs: delay, reason: text }),
   consume: rules({
     ...RETRIES,
     signal,

@@ -25,6 +25,7 @@
  * @property {string | null} [reason]
  * @property {number | null} [retryAfterMs]
  * @property {string | null} [limit]
+ * @property {string | null} [key]
  * @property {number | null} [shard]
  * @property {number | null} [node]
  * @property {number} [attempts]
@@ -51,6 +52,8 @@ class CoracleError extends Error {
     this.retryAfterMs = failure.retryAfterMs ?? null;
     /** Name of the exceeded limit, if a node reported one. @type {string | null} */
     this.limit = failure.limit ?? null;
+    /** Key of a false condition, or of a lone increment that failed. @type {string | null} */
+    this.key = failure.key ?? null;
     /** Shard of the last attempt. @type {number | null} */
     this.shard = failure.shard ?? null;
     /** Node of the last attempt. @type {number | null} */

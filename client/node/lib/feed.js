@@ -3,6 +3,7 @@
 
 // Not the globals, which a test's fake timers replace.
 const { clearTimeout, setTimeout } = require("node:timers");
+const { inspect } = require("node:util");
 const { RULES, storable, text, withOptions } = require("./checks.js");
 const { CoracleError } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
@@ -30,6 +31,9 @@ const forgotten = new FinalizationRegistry(({ handle, number }) => handle.cancel
 async function named(handle, fields, isWrite) {
   return unwrap(await mailbox().send(handle, { ...fields, kind: "named" }, isWrite));
 }
+
+/** The `reason` of the error with which a lost lease aborts a task's signal. */
+const LEASE_LOST = "LEASE_LOST";
 
 /** The open streams of one queue or subscription. */
 class Loops {
@@ -101,6 +105,19 @@ function watch(handle, fields) {
 /** @type {(work: Work, fields: Fields) => Promise<boolean>} */
 let ask;
 
+/** Resolves with true if a task's lease is lost. @type {(work: Work) => Promise<unknown>} */
+let whenLost;
+
+/**
+ * Describes why a handler has failed, in well-formed text.
+ * @param {unknown} error
+ * @returns {string}
+ */
+function reasonOf(error) {
+  const reason = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
+  return Buffer.from(reason).toString();
+}
+
 /** The timers of the tasks with a time limit. @type {WeakMap<Work, NodeJS.Timeout>} */
 const timers = new WeakMap();
 
@@ -130,13 +147,17 @@ class Work {
    * @returns {Promise<T>}
    */
   async run(body) {
-    let call = "fail";
+    /** @type {Fields} */
+    let answer = { call: "fail" };
     try {
       const result = await body();
-      call = "done";
+      answer = { call: "done" };
       return result;
+    } catch (error) {
+      answer.reason = reasonOf(error);
+      throw error;
     } finally {
-      await ask(this, { call }).catch(() => {});
+      await ask(this, answer).catch(() => {});
     }
   }
 
@@ -149,6 +170,10 @@ class Work {
   }
 
   static {
+    whenLost = (work) => {
+      const fields = { kind: "named", call: "lost", number: work.#number };
+      return mailbox().sendInBackground(work.#handle, fields);
+    };
     ask = async (work, fields) => {
       const isAnswer = fields.call !== "extend";
       clearTimeout(timers.get(work));
@@ -173,6 +198,18 @@ function overrun(controller, id) {
 }
 
 /**
+ * Aborts a task's signal if its lease is lost. Like `overrun`, it does not refer to the task.
+ * @param {AbortController} controller
+ * @param {string} id
+ * @param {Promise<unknown>} lost
+ */
+async function abortIfLost(controller, id, lost) {
+  if ((await lost) !== true) return;
+  const message = `the lease of task ${id} was lost, so another worker may run it`;
+  controller.abort(new CoracleError({ kind: "ConditionFailed", reason: LEASE_LOST, message }));
+}
+
+/**
  * A task that this worker has taken. A native thread extends its lease until it has an answer, or
  * until its time limit.
  */
@@ -190,8 +227,10 @@ class Task extends Work {
     /** The body, as pushed. @type {Buffer} */
     this.body = taken.body;
     const controller = new AbortController();
-    /** Aborts at the time limit, if the task has had no answer. @type {AbortSignal} */
+    /** Aborts at the time limit or a lost lease, unless it is answered. @type {AbortSignal} */
     this.signal = controller.signal;
+    handle.accept(taken.number);
+    void abortIfLost(controller, this.id, whenLost(this));
     if (taken.timeLimitMs === null) return;
     timers.set(this, setTimeout(overrun, taken.timeLimitMs, controller, this.id).unref());
   }
@@ -199,8 +238,9 @@ class Task extends Work {
   /**
    * Runs a function, and finishes the task. If the function throws or passes the time limit, fails
    * the attempt and throws. An answer that cannot be stored is no error: the task then comes again.
+   * Nor is a lost lease: if the function then throws the abort of `signal`, the result is undefined.
    * @template T
-   * @param {() => T | PromiseLike<T>} body Runs on after the time limit, unless it obeys `signal`.
+   * @param {() => T | PromiseLike<T>} body Runs on after an abort, unless it obeys `signal`.
    * @returns {Promise<T>}
    * @override
    */
@@ -208,14 +248,23 @@ class Task extends Work {
     const { signal } = this;
     // A body that hangs may leave nothing else to keep the process alive.
     timers.get(this)?.ref();
+    const isLost = () => signal.reason?.reason === LEASE_LOST;
     /** @type {() => Promise<T>} */
     const limited = () =>
       new Promise((resolve, reject) => {
         signal.throwIfAborted();
-        signal.addEventListener("abort", () => reject(signal.reason));
+        // Without a time limit, the function is awaited also after a lost lease.
+        if (timers.has(this)) signal.addEventListener("abort", () => reject(signal.reason));
         Promise.resolve(body()).then(resolve, reject);
       });
-    return super.run(limited);
+    try {
+      return await super.run(limited);
+    } catch (error) {
+      // A rejection would end the loop of a worker that has set no time limit.
+      const isAbort = [error, Object(error).cause].includes(signal.reason);
+      if (isLost() && isAbort) return /** @type {T} */ (undefined);
+      throw error;
+    }
   }
 
   /**
@@ -228,11 +277,20 @@ class Task extends Work {
 
   /**
    * Makes the task due after the delay or the backoff, or dead after its last attempt.
-   * @param {Delay} [options]
+   * @param {Delay & { reason?: string | undefined }} [options] A dead task keeps the `reason`.
    * @returns {Promise<boolean>} False if it has had an answer, or its lease is lost.
    */
   async fail(options) {
-    return ask(this, withOptions({ call: "fail" }, options, RULES.delay));
+    return ask(this, withOptions({ call: "fail" }, options, RULES.fail));
+  }
+
+  /**
+   * Hands the task back, so that this attempt does not count. It is due after the delay.
+   * @param {Delay} [options]
+   * @returns {Promise<boolean>} False if it has had an answer, or its lease is lost.
+   */
+  async release(options) {
+    return ask(this, withOptions({ call: "release" }, options, RULES.delay));
   }
 }
 

@@ -10,6 +10,7 @@ const { CoracleError } = require("./errors.js");
  * @typedef {object} Handle
  * @property {(calls: Buffer) => Buffer | null} submit Returns the answers of refused calls.
  * @property {(id: number) => void} cancel Also gives up the call's lock or transaction.
+ * @property {(id: number) => void} accept Notes that the program has got the call's task.
  * @property {(id: number) => boolean} isHeld
  */
 

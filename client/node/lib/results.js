@@ -243,6 +243,7 @@ function utf8(bytes) {
  * @property {Buffer} body The body, as pushed.
  * @property {number} attempts How often it was taken.
  * @property {number} createdMs When it was pushed, in milliseconds since 1970.
+ * @property {string} reason Why its last attempt has failed; empty if that is not known.
  */
 
 /**

@@ -127,6 +127,7 @@ impl Encode for Failure {
             ("reason", &self.reason),
             ("retryAfterMs", &self.retry_after),
             ("limit", &self.limit),
+            ("key", &self.key),
             ("shard", &self.shard),
             ("node", &self.node),
             ("attempts", &u64::from(self.attempts)),

@@ -127,6 +127,12 @@ impl Handle {
     pub fn cancel(&self, id: f64) {
         self.client.cancel(id as u64);
     }
+
+    /// Notes that the program has got the task that a call has answered.
+    #[napi(catch_unwind)]
+    pub fn accept(&self, id: f64) {
+        self.client.accept(id as u64);
+    }
 }
 
 #[napi]

@@ -4,6 +4,7 @@
 const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const { test } = require("node:test");
+const { setTimeout: sleep } = require("node:timers/promises");
 const { Client } = require("coracle-kv");
 const { inMemory, realNode, runModule, until } = require("./support.js");
 
@@ -27,7 +28,7 @@ async function finish(tasks) {
 async function duringTake({ cluster, kv }, queue, options) {
   cluster.delay(300);
   const { requests } = await kv.stats();
-  const working = finish(queue.consume({ leaseMs: 3_600_000, ...options }));
+  const working = finish(queue.consume({ drain: true, leaseMs: 3_600_000, ...options }));
   await until("the take is sent", async () => (await kv.stats()).requests > requests);
   return { working };
 }
@@ -67,7 +68,7 @@ test("an abort throws, and hands back the task of a take in flight", OPTIONS, as
   aborting.abort();
   await assert.rejects(working, { kind: "Aborted" });
   const { value: task } = await queue.consume().next();
-  assert.deepEqual([task.attempt, await task.done()], [2, true]);
+  assert.deepEqual([task.attempt, await task.done()], [1, true]);
 });
 
 test("the time limit ends a handler's attempt, and the worker goes on", OPTIONS, async (t) => {
@@ -79,6 +80,24 @@ test("the time limit ends a handler's attempt, and the worker goes on", OPTIONS,
   }
   assert.deepEqual(seen, ["TimedOut", true, "done", false]);
   await until("only the first is dead", async () => (await queue.info()).dead === 1);
+});
+
+test("a release costs no attempt, and a dead task keeps its reason", OPTIONS, async (t) => {
+  const queue = await newQueue(inMemory(t).kv, "a");
+  const tasks = queue.consume({ attempts: 1 });
+  assert.ok(await (await tasks.next()).value.release({ delayMs: -1 }));
+  const { value: task } = await tasks.next();
+  await assert.rejects(task.run(() => Promise.reject(new RangeError("too big"))));
+  const [{ attempts, reason }] = await queue.dead();
+  assert.deepEqual([attempts, reason], [1, "RangeError: too big"]);
+});
+
+test("a lost lease aborts the signal, and the worker goes on", OPTIONS, async (t) => {
+  const queue = await newQueue(inMemory(t).kv, "a");
+  const { value: task } = await queue.consume({ leaseMs: 1_000 }).next();
+  await queue.remove();
+  assert.equal(await task.run(() => sleep(30_000, "ran on", { signal: task.signal })), undefined);
+  assert.equal(task.signal.reason.reason, "LEASE_LOST");
 });
 
 test("SIGTERM ends a worker after its task, or at once if it is idle", OPTIONS, async (t) => {

@@ -20,6 +20,8 @@ class CoracleError(Exception):
     """Seconds that the server asks to wait before a retry."""
     limit: str | None = None
     """Name of the limit that a node found exceeded."""
+    key: str | None = None
+    """Key of a transaction's first false condition, or of a lone increment that has failed."""
     shard: int | None = None
     """Shard of the last attempt."""
     node: int | None = None

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import time
+import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any, TypeVar, cast
 
@@ -23,6 +24,7 @@ from ._described import (
     stream,
 )
 from ._errors import ClosedError, CoracleError, create_error
+from ._mailboxes import answer
 from ._native import Call, Calls, Entry, Item
 from ._results import Change, DeadLetter, DeadTask, Gap, QueueInfo
 from ._scans import scan_items
@@ -60,14 +62,14 @@ def follow(
             # Ctrl-C may come after the answer, before an object owns its task.
             unclaimed = asking = calls.named("next", [("number", opening.id)], None)
             try:
-                answer = yield asking
+                answered = yield asking
             except ClosedError:
                 if loops.are_stopped:
                     return
                 raise
-            if answer is None:
+            if answered is None:
                 return
-            items = convert(asking, answer)
+            items = convert(asking, answered)
             unclaimed = None
             yield items
     finally:
@@ -75,6 +77,14 @@ def follow(
             unclaimed.cancel()
         opening.cancel()
         loops.openings.discard(opening)
+
+
+def _reason(error: object) -> str | None:
+    """Describes why a block has failed."""
+    if not isinstance(error, BaseException):
+        return None
+    text = "".join(traceback.format_exception_only(error)).strip()
+    return text.encode(errors="backslashreplace").decode()
 
 
 class Snapshot(Described[Mode]):
@@ -132,24 +142,23 @@ class _Work(Described[Mode]):
     def __init__(self, calls: Calls, mode: type[Mode], taking: Call[Any]) -> None:
         self._calls, self._mode, self._taking = calls, mode, taking
 
-    def _answer(self, name: str, delay: Duration | None = None) -> Steps[bool]:
-        answering = self._named(name, None, {"number": self._taking.id}, delay=delay)
+    def _answer(
+        self, name: str, delay: Duration | None = None, reason: str | None = None
+    ) -> Steps[bool]:
+        answering = self._named(name, None, {"number": self._taking.id}, delay=delay, reason=reason)
         try:
             return bool((yield answering))
         finally:
             self._taking.cancel()
 
-    def __exit__(self: "_Work[Blocking]", kind: object, *exception: object) -> None:
+    def __exit__(self: "_Work[Blocking]", kind: object, error: object, trace: object) -> None:
         # An error here would end the worker, and work without an answer comes again anyway.
         with contextlib.suppress(CoracleError):
-            run(self._answer("done" if kind is None else "fail"))
+            run(self._answer("done" if kind is None else "fail", reason=_reason(error)))
 
-    async def __aexit__(self: "_Work[Async]", kind: object, *exception: object) -> None:
-        await self._leave(kind)
-
-    async def _leave(self, kind: object) -> None:
+    async def _leave(self, kind: object, error: object) -> None:
         with contextlib.suppress(CoracleError):
-            await run_async(self._answer("done" if kind is None else "fail"))
+            await run_async(self._answer("done" if kind is None else "fail", reason=_reason(error)))
 
     def __del__(self) -> None:
         self._taking.cancel()
@@ -162,7 +171,8 @@ class Task(_Work[Mode]):
     """A task that this worker has taken. `with` finishes it, or fails it on an exception.
 
     Its lease is extended until then or until its time limit, even while the program hangs. A task
-    that is garbage collected without an answer fails.
+    that is garbage collected without an answer fails. If the lease is lost, `async with` cancels
+    its body and ends without an exception. A blocking body runs on, and can ask `is_held()`.
     """
 
     id: str
@@ -173,7 +183,7 @@ class Task(_Work[Mode]):
     """The number of this attempt, from 1."""
     deadline: float | None = None
     """The `time.monotonic()` at which the time limit ends, if there is one."""
-    _timeout: asyncio.Timeout | None = None
+    _block: tuple[asyncio.Timeout, asyncio.Task[bool]] | None = None
 
     @call
     def done(self) -> Steps[bool]:
@@ -181,31 +191,60 @@ class Task(_Work[Mode]):
         return self._answer("done")
 
     @call
-    def fail(self, *, delay: Duration | None = None) -> Steps[bool]:
+    def fail(self, *, delay: Duration | None = None, reason: str | None = None) -> Steps[bool]:
         """Makes the task due after `delay` or the backoff, or dead after its last attempt.
 
-        Returns false if it has had an answer, or its lease is lost.
+        A dead task keeps the `reason`. Returns false like `done`.
         """
-        return self._answer("fail", delay)
+        return self._answer("fail", delay, reason)
+
+    @call
+    def release(self, *, delay: Duration | None = None) -> Steps[bool]:
+        """Hands the task back, so that this attempt does not count. It is due after `delay`.
+
+        Returns false like `done`.
+        """
+        return self._answer("release", delay)
+
+    @call
+    def is_held(self) -> Steps[bool]:
+        """Returns false after an answer, the time limit or a lost lease. It sends no request."""
+        return bool((yield self._named("held", None, {"number": self._taking.id})))
 
     def __enter__(self: "Task[Blocking]") -> "Task[Blocking]":
         return self
 
     async def __aenter__(self: "Task[Async]") -> "Task[Async]":
-        if self.deadline is not None:
-            self._timeout = await asyncio.timeout(self.deadline - time.monotonic()).__aenter__()
+        left = None if self.deadline is None else self.deadline - time.monotonic()
+        timeout = await asyncio.timeout(left).__aenter__()
+        self._block = timeout, asyncio.create_task(self._cancel_if_lost(timeout))
         return self
 
-    async def __aexit__(self: "Task[Async]", kind: object, *exception: object) -> None:
-        timeout, self._timeout = self._timeout, None
+    async def _cancel_if_lost(self, timeout: asyncio.Timeout) -> bool:
+        with contextlib.suppress(CoracleError):
+            if await answer(self._named("lost", None, {"number": self._taking.id})):
+                if not timeout.expired():
+                    timeout.reschedule(0)
+                return True
+        return False
+
+    async def __aexit__(self: "Task[Async]", kind: object, error: object, trace: object) -> bool:
+        block, self._block = self._block, None
         try:
-            if timeout is not None:
+            if block is not None:
+                timeout, watcher = block
+                is_lost = not watcher.cancel() and not watcher.cancelled() and watcher.result()
                 await timeout.__aexit__(cast("type[BaseException] | None", kind), None, None)
-        except TimeoutError as error:
+        except TimeoutError as cause:
+            # An exception would end the loop of a worker that has set no time limit.
+            if is_lost:
+                return True
             message = f"task {self.id} has passed its time limit, so this attempt has failed"
-            raise create_error(message, {"kind": "TimedOut", "outcome": "unknown"}) from error
+            error = create_error(message, {"kind": "TimedOut", "outcome": "unknown"})
+            raise error from cause
         finally:
-            await self._leave(kind)
+            await self._leave(kind, error)
+        return False
 
 
 class Delivery(_Work[Mode]):
@@ -247,6 +286,11 @@ class Delivery(_Work[Mode]):
 
     async def __aenter__(self: "Delivery[Async]") -> "Delivery[Async]":
         return self
+
+    async def __aexit__(
+        self: "Delivery[Async]", kind: object, error: object, trace: object
+    ) -> None:
+        await self._leave(kind, error)
 
 
 class _Source(Described[Mode]):
@@ -345,6 +389,7 @@ class Queue(_Source[Mode]):
             _, task.id, task.body, task.attempt, limit_ms = answer
             if limit_ms is not None:
                 task.deadline = time.monotonic() + limit_ms / 1000
+            taking.accept()
             return [task]
 
         return follow(self._calls, self._ask("consume", None, **options), convert, self._loops)
@@ -452,7 +497,11 @@ class Subscription(_Source[Mode]):
             delivery.change = Change(*change)
             return [delivery]
 
-        return follow(self._calls, self._ask("subscribe", None), convert, self._loops)
+        joining = self._ask("subscribe", None)
+        yield from follow(self._calls, joining, convert, self._loops)
+        # The process may end next, without any exit hook.
+        with contextlib.suppress(ClosedError):
+            yield self._named("left", None, {"number": joining.id})
 
     def _refuse_gap(self, gap: Gap) -> None:
         message = (

@@ -2,7 +2,9 @@
 
 import atexit
 import contextlib
+import multiprocessing.util
 import os
+import threading
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
 from typing import Any, Self, TypeAlias, cast
 
@@ -290,5 +292,31 @@ def acquire(calls: Calls, call: Call[Any]) -> Lock | None:
         raise
 
 
+def _release_in_child(_: object = None) -> None:
+    """Makes up for `atexit` in a child of `multiprocessing`, which ends with `os._exit`."""
+    multiprocessing.util.Finalize(None, _release_after_threads, exitpriority=-100)
+
+
+def _release_after_threads() -> None:
+    """Releases all once the other threads have ended. A finalizer may run before they are told."""
+
+    def others() -> list[threading.Thread]:
+        own = (threading.current_thread(), threading.main_thread())
+        return [it for it in threading.enumerate() if not it.daemon and it not in own]
+
+    def release() -> None:
+        while threads := others():
+            threads[0].join()
+        release_locks()
+
+    if others():
+        threading.Thread(target=release).start()
+    else:
+        release_locks()
+
+
 # Callbacks run in reverse order, so those that the program registers later still have their locks.
 atexit.register(release_locks)
+multiprocessing.util.register_after_fork(_release_in_child, _release_in_child)
+if multiprocessing.parent_process() is not None:
+    _release_in_child()

@@ -204,6 +204,8 @@ class DeadTask:
     """How often it was taken."""
     created_ms: int
     """When it was pushed, in milliseconds since 1970."""
+    reason: str = ""
+    """Why its last attempt has failed; empty if that is not known."""
 
 
 @dataclass(slots=True)

@@ -105,6 +105,8 @@ pub(crate) fn duration(name: &str, object: &Object<'_>) -> PyResult<Duration> {
     };
     let seconds = seconds.ok().filter(|_| !object.is_instance_of::<PyBool>());
     let seconds = seconds.ok_or_else(|| wrong_type(name, "seconds or a timedelta", object))?;
+    // The time until a moment may just have become negative.
+    let seconds = if name == "delay" && seconds < 0.0 { 0.0 } else { seconds };
     options::seconds(name, seconds).map_err(|failure| refused(object.py(), failure))
 }
 

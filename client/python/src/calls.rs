@@ -74,6 +74,11 @@ impl Call {
         self.handle.cancel(self.id);
     }
 
+    /// Notes that the program has got the task that this call has answered.
+    fn accept(&self) {
+        self.handle.accept(self.id);
+    }
+
     /// Returns the operation, keyspace and number of items for the call's span. `None` if it gets
     /// no span, or has one.
     fn traced_as(&self) -> Option<(&'static str, String, usize)> {

@@ -26,6 +26,7 @@ impl Failure {
         fields.set_item("retryable", failure.retryable)?;
         fields.set_item("retry_after", failure.retry_after.map(|wait| wait.as_secs_f64()))?;
         fields.set_item("limit", &failure.limit)?;
+        fields.set_item("key", &failure.key)?;
         fields.set_item("shard", failure.shard)?;
         fields.set_item("node", failure.node)?;
         fields.set_item("attempts", failure.attempts)?;

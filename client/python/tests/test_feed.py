@@ -12,6 +12,7 @@ from coracle_kv import (
     Change,
     Client,
     ClosedError,
+    ConditionFailedError,
     ConflictError,
     CoracleError,
     InvalidArgumentError,
@@ -249,3 +250,13 @@ def test_a_child_has_no_streams_and_the_programs_end_hands_a_task_back(server):
     """
     run(source, server.seeds)
     until(lambda: queue.info().due == 1)
+
+
+def test_an_error_names_the_key_that_has_caused_it(coracle: MemoryCluster) -> None:
+    kv = coracle.client()
+    kv.put("name", "Ada")
+    with pytest.raises(InvalidArgumentError) as counter:
+        kv.increment("name")
+    with pytest.raises(ConditionFailedError) as condition:
+        kv.transact(lambda transaction: transaction.touch("absent", 60))
+    assert (counter.value.key, condition.value.key) == ("name", "absent")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
+from typing import Any
 
 import pytest
 from coracle_kv import (
@@ -13,6 +14,7 @@ from coracle_kv import (
     UnavailableError,
     VersionGoneError,
 )
+from coracle_kv.testing import MemoryCluster
 from programs import DEADLINE_SECONDS, run, until
 
 NAMES = (f"workers-{number}" for number in itertools.count())
@@ -80,8 +82,8 @@ def test_another_thread_stops_idle_loops_and_later_ones(client):
     subscription.remove()
 
 
-@pytest.mark.parametrize(("end", "attempt"), [("stop", 1), ("cancel", 2)])
-def test_a_take_in_flight_is_never_dropped(coracle, end, attempt):
+@pytest.mark.parametrize("end", ["stop", "cancel"])
+def test_a_take_in_flight_is_never_dropped(coracle, end):
     name = new_queue(coracle.client(), "first").name
     queue, seen = coracle.async_client().queue(name), []
 
@@ -106,7 +108,7 @@ def test_a_take_in_flight_is_never_dropped(coracle, end, attempt):
             await work(coracle.async_client().queue(name))
 
     asyncio.run(asyncio.wait_for(main(), DEADLINE_SECONDS))
-    assert seen == [attempt]
+    assert seen == [1]
 
 
 def test_a_blocking_handler_loses_its_task_at_the_time_limit(client):
@@ -134,6 +136,64 @@ def test_the_time_limit_cancels_a_handler_and_the_worker_goes_on(coracle):
     asyncio.run(asyncio.wait_for(main(), DEADLINE_SECONDS))
     assert seen == [True, b"works"]
     until(lambda: [task.body for task in coracle.client().queue(name).dead()] == [b"hangs"])
+
+
+def test_a_release_costs_no_attempt_and_a_dead_task_keeps_its_reason(client: Client) -> None:
+    queue = new_queue(client, "job")
+    tasks = queue.consume(attempts=1, backoff_min=60)
+    assert next(tasks).release(delay=-0.001)
+    with pytest.raises(KeyError), next(tasks):
+        raise KeyError("price")
+    assert [(task.attempts, task.reason) for task in queue.dead()] == [(1, "KeyError: 'price'")]
+
+
+def test_a_lost_lease_reaches_the_handler_and_the_worker_goes_on(coracle: MemoryCluster) -> None:
+    blocking = new_queue(coracle.client(), "lost")
+    task = next(blocking.consume(lease=1))
+    assert task.is_held()
+    blocking.remove()
+    until(lambda: not task.is_held())
+    queue, seen = coracle.async_client().queue(new_queue(coracle.client(), "lost").name), []
+
+    async def main() -> None:
+        async for task in queue.consume(drain=True, lease=1):
+            async with task:
+                if task.body == b"lost":
+                    await queue.remove()
+                    await queue.create()
+                    await queue.push("next")
+                    await asyncio.sleep(3600)
+                seen.append(task.body)
+
+    asyncio.run(asyncio.wait_for(main(), DEADLINE_SECONDS))
+    assert seen == [b"next"]
+
+
+FORKED = """
+    import multiprocessing, sys
+    from coracle_kv import Client
+    kv, kept = Client(sys.argv[1], timeout=30), []
+    def member() -> None:
+        kept.append(kv.lock(sys.argv[2], ttl=3600))
+        kept.append(deliveries := iter(kv.subscribe(sys.argv[2])))
+        next(deliveries).ack()
+    child = multiprocessing.get_context("fork").Process(target=member)
+    child.start()
+    child.join()
+    print(child.exitcode)
+"""
+
+
+def test_a_forked_child_keeps_its_acknowledgements_and_releases_its_locks(server: Any) -> None:
+    kv, name = Client(server.seeds, timeout=30), next(NAMES)
+    subscription = kv.subscribe(name)
+    subscription.create(prefix=f"{name}/")
+    kv.put(f"{name}/key", "first")
+    assert run(FORKED, server.seeds, name) == "0\n"
+    kv.lock(name, timeout=5).release()
+    kv.put(f"{name}/key", "second")
+    assert next(iter(subscription)).change.entry.value == b"second"
+    subscription.remove()
 
 
 # The process gets SIGTERM while its worker is idle, or within a task.

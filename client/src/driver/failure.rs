@@ -2,6 +2,7 @@
 //! builds the call's error.
 
 use coracle_proto::reason::{Outcome, Reason, metadata};
+use coracle_proto::v1::pipeline_request::Operation;
 use tokio::time::sleep;
 
 use super::{AttemptError, RetryLoop};
@@ -114,7 +115,15 @@ impl RetryLoop<'_> {
         let Some(failed) = self.attempts.last.take() else {
             return self.give_up(ErrorKind::TimedOut, "deadline passed before sending");
         };
+        let is_invalid = failed.fault.reason == Reason::InvalidArgument;
+        let key = match &self.call.operation {
+            Operation::Write(write) if is_invalid && write.operations.len() == 1 => {
+                Some(write.operations[0].key.clone())
+            }
+            _ => None,
+        };
         Error::new(ErrorInner {
+            key,
             kind: ErrorKind::of(failed.fault.reason),
             outcome: self.outcome(failed.fault.outcome),
             message: failed.fault.message.clone(),
@@ -139,6 +148,7 @@ impl RetryLoop<'_> {
             attempts: self.attempts.count,
             request_id: self.write.as_ref().map(OpenWrite::id),
             fault: None,
+            key: None,
         })
     }
 

@@ -14,11 +14,11 @@ use coracle_proto::v1::queue_request::Kind;
 use coracle_proto::{queue_keys, v1};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{AttemptError, Call, Driver, RetryLoop, closed_error};
 use crate::connection::{Connection, fault_of};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind, Outcome};
 use crate::node_health::Event;
 use crate::retry::Failure;
 use crate::route::Route;
@@ -32,6 +32,31 @@ const STEP_BACK_MS_MAX: u64 = 2 * CLOCK_BOUND.as_millis() as u64;
 
 /// Time after which a wait that a node has refused ends, as if a task were due.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause before a patient call goes on after an error.
+const PATIENT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a call of a queue goes on under its request id, beyond its timeout.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Patience {
+    #[default]
+    None,
+    /// For this time, while an attempt may have been applied.
+    WhileUnknown(Duration),
+    /// For this time, unless its error is final.
+    Always(Duration),
+}
+
+impl Patience {
+    fn outlasts(self, error: &Error, elapsed: Duration) -> bool {
+        let limit = match self {
+            Patience::WhileUnknown(limit) if error.outcome() == Outcome::Unknown => limit,
+            Patience::Always(limit) => limit,
+            _ => return false,
+        };
+        elapsed < limit && !error.is_final() && error.kind() != ErrorKind::RetryWindowPassed
+    }
+}
 
 /// The time and id of a client's last push.
 #[derive(Default)]
@@ -61,6 +86,7 @@ impl Driver {
         &self,
         keyspace: &str,
         kind: Kind,
+        patience: Patience,
     ) -> BoxFuture<'_, Result<v1::QueueResponse, Error>> {
         let wait = match &kind {
             Kind::Wait(request) => Some(Duration::from_millis(request.wait_ms)),
@@ -83,13 +109,34 @@ impl Driver {
                 let waiting = self.tasks.stop.run_until_cancelled(self.call(call));
                 waiting.await.ok_or_else(closed_error)?
             } else {
-                self.call(call).await
+                self.call_patiently(call, patience).await
             };
             match answer? {
                 Answer::Queue(response) => Ok(response),
                 _ => Err(Error::wrong_response(wait.is_none())),
             }
         })
+    }
+
+    async fn call_patiently(&self, call: Call, patience: Patience) -> Result<Answer, Error> {
+        Counters::add(&self.counters.calls);
+        let mut retry_loop = RetryLoop::new(self, call, Instant::now());
+        loop {
+            let error = match retry_loop.run().await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if !patience.outlasts(&error, retry_loop.began.elapsed()) {
+                if let Some(span) = &retry_loop.span {
+                    span.fail(error.reason(), &format!("{:?}", error.kind()));
+                }
+                return Err(error);
+            }
+            tracing::debug!(%error, "a call of a queue goes on under its request id");
+            sleep(PATIENT_PAUSE.max(error.retry_after().unwrap_or_default())).await;
+            retry_loop.attempts.deadline =
+                Instant::now() + self.operation_timeout().min(super::TIMEOUT_MAX);
+        }
     }
 }
 

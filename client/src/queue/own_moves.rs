@@ -86,8 +86,10 @@ impl OwnMoves {
                 if keys.is_empty() {
                     break;
                 }
-                let take = |key| take_one(tasks, &terms, key, Some(&self.stagger));
-                for result in join_all(Vec::from_iter(keys.into_iter().map(take))).await {
+                let take = |(others, key)| {
+                    take_one(tasks, &terms, key, Some((&self.stagger, others == 0)))
+                };
+                for result in join_all(Vec::from_iter((taken.len()..).zip(keys).map(take))).await {
                     match result {
                         Ok(Move::Taken(task)) => taken.push(*task),
                         Ok(Move::SetAside) => {}
@@ -132,24 +134,25 @@ async fn first_tasks(tasks: &Tasks) -> Result<(Vec<(u64, Bytes, TaskId)>, u64), 
     Ok((first.collect(), time_ms(version)))
 }
 
-/// Takes the task at `key`. Without a `stagger`, it never delays the task instead.
+/// Takes the task at `key`. Without a `stagger`, it never delays the task instead. The flag
+/// says that the take has no other task.
 async fn take_one(
     tasks: &Tasks,
     terms: &Terms,
     key: Bytes,
-    stagger: Option<&Mutex<Stagger>>,
+    stagger: Option<(&Mutex<Stagger>, bool)>,
 ) -> Result<Move, Error> {
     let (due_ms, id) = parse_due(&key).expect("a scan for tasks has parsed the key");
     let Some(entry) = tasks.keyspace.get(key.clone()).await? else { return Ok(Move::Lost) };
     let now_ms = tasks.now_ms().await?.max(due_ms);
     let mut task = StoredTask { key, due_ms, id, version: entry.version.0, value: entry.value };
     let fate = match stagger {
-        Some(stagger) => terms.judge(&task, now_ms, &mut stagger.lock()),
+        Some((stagger, is_alone)) => terms.judge(&task, now_ms, is_alone, &mut stagger.lock()),
         None => {
             if let Ok(record) = v1::TaskRecord::decode(task.value.clone()) {
                 task.value = v1::TaskRecord { taken_ms: 0, ..record }.encode_to_vec().into();
             }
-            terms.judge(&task, now_ms, &mut Stagger::default())
+            terms.judge(&task, now_ms, true, &mut Stagger::default())
         }
     };
     let (operations, record) = match fate {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Queue;
 use super::store::millis;
 use super::task::{Lease, Task, Tasks};
-use crate::driver::TIMEOUT_MAX;
+use crate::driver::{Patience, TIMEOUT_MAX};
 use crate::error::{Error, ErrorKind};
 
 /// Shortest and longest time between two looks for a task. They pace the scans on an older server,
@@ -57,13 +57,22 @@ impl Queue {
     /// Takes up to `max` of the oldest due tasks, without waiting for any. It takes at most 256,
     /// and may end with the task at which their bodies reach 1 MiB.
     pub async fn try_take(&self, max: usize) -> Result<Vec<Task>, Error> {
+        self.take_patiently(max, Patience::None).await
+    }
+
+    pub(super) async fn take_patiently(
+        &self,
+        max: usize,
+        patience: Patience,
+    ) -> Result<Vec<Task>, Error> {
         let max = max.min(TAKE_TASKS_MAX);
         let request = self.take_request(max)?;
         if max == 0 {
             return Ok(Vec::new());
         }
         let tasks = &self.tasks().await?;
-        let taken = match self.try_call(tasks, take_from_leader(tasks, request.clone())).await {
+        let taking = take_from_leader(tasks, request.clone(), patience);
+        let taken = match self.try_call(tasks, taking).await {
             Some(taken) => taken,
             None => self.own_moves.take(tasks, &request).await.map(|taken| (taken, true)),
         };
@@ -152,9 +161,11 @@ impl Queue {
 async fn take_from_leader(
     queue: &Tasks,
     request: v1::TakeRequest,
+    patience: Patience,
 ) -> Result<(Vec<Task>, bool), Error> {
     let request = v1::TakeRequest { keyspace: queue.wire_keyspace(), ..request };
-    let v1::QueueResponse { tasks, served, .. } = queue.call(Kind::Take(request)).await?;
+    let v1::QueueResponse { tasks, served, .. } =
+        queue.driver.call_queue(queue.keyspace.name(), Kind::Take(request), patience).await?;
     let age_ms = |task: &v1::TakenTask| {
         served.map_or(0, |served| served.server_time_ms.saturating_sub(task.created_ms))
     };

@@ -1,5 +1,6 @@
 //! Defines a taken task, and settles it: by its receipt, or by a move if a move has taken it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::queue::{Receipt, Settlement, StoredTask};
+use coracle_proto::formats::TASK_RELEASE;
+use coracle_proto::queue::{REASON_BYTES_MAX, Receipt, Settlement, StoredTask};
 use coracle_proto::queue_keys::{QueueKey, parse_due, parse_id};
 use coracle_proto::v1;
 use coracle_proto::v1::queue_request::Kind;
@@ -15,8 +17,8 @@ use tokio::time::Instant;
 
 use super::store::{self, millis};
 use crate::client::Keyspace;
-use crate::driver::Driver;
-use crate::error::Error;
+use crate::driver::{Driver, Patience};
+use crate::error::{Error, ErrorKind};
 use crate::request::Operation;
 
 /// The random id of a task. Its text is 32 hexadecimal digits.
@@ -48,6 +50,7 @@ pub(super) struct Tasks {
     pub(super) driver: Arc<Driver>,
     pub(super) keyspace: Keyspace,
     pub(super) queue: Arc<str>,
+    pub(super) patience: Patience,
 }
 
 impl fmt::Display for TaskId {
@@ -96,14 +99,39 @@ impl Task {
     }
 
     /// Like [`Task::retry_after`], with the backoff of [`Queue::retries`](super::Queue::retries).
-    pub async fn fail(mut self) -> Result<bool, Error> {
-        self.settle(Settlement::Fail(None)).await
+    pub async fn fail(self) -> Result<bool, Error> {
+        self.fail_with("", None).await
     }
 
     /// Makes the task due again after `delay`, or moves it to the dead tasks if this was its last
     /// attempt. Returns false if the lease is lost.
-    pub async fn retry_after(mut self, delay: Duration) -> Result<bool, Error> {
-        self.settle(Settlement::Fail(Some(millis(delay)))).await
+    pub async fn retry_after(self, delay: Duration) -> Result<bool, Error> {
+        self.fail_with("", Some(delay)).await
+    }
+
+    /// Like [`Task::retry_after`], or without a `delay` like [`Task::fail`]. If this was the last
+    /// attempt, the dead task keeps the first 1,024 bytes of the `reason`.
+    pub async fn fail_with(mut self, reason: &str, delay: Option<Duration>) -> Result<bool, Error> {
+        let reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
+        self.settle(Settlement::Fail(delay.map(millis), reason)).await
+    }
+
+    /// Hands the task back: it is due again after `delay`, and this attempt does not count. Returns
+    /// false if the lease is lost.
+    pub async fn release(mut self, delay: Duration) -> Result<bool, Error> {
+        let (tasks, how) = (self.tasks.clone(), Settlement::Release(millis(delay)));
+        let Lease::Receipt(receipt) = &self.lease else { return self.settle(how).await };
+        let mut receipt = Receipt::decode(receipt).map_err(|_| Error::wrong_response(false))?;
+        let active = tasks.driver.active_version(tasks.keyspace.name(), tasks.deadline()).await?;
+        if active >= TASK_RELEASE {
+            match self.settle(how.clone()).await {
+                // A node may learn of a finished upgrade later than this client.
+                Err(error) if error.kind() == ErrorKind::Unsupported => {}
+                result => return result,
+            }
+        }
+        let Some(mut task) = Box::pin(tasks.find(&receipt)).await? else { return Ok(false) };
+        Box::pin(tasks.settle(&mut task, &mut receipt, how)).await
     }
 
     async fn settle(&mut self, how: Settlement) -> Result<bool, Error> {
@@ -122,8 +150,13 @@ impl Task {
             Settlement::Finish => {
                 Kind::Finish(v1::FinishRequest { queue, request_id, receipt, keyspace })
             }
-            Settlement::Fail(delay_ms) => {
-                Kind::Fail(v1::FailRequest { queue, request_id, receipt, delay_ms, keyspace })
+            Settlement::Fail(delay_ms, reason) => {
+                let fail = v1::FailRequest { queue, receipt, keyspace, ..Default::default() };
+                Kind::Fail(v1::FailRequest { delay_ms, reason, ..fail })
+            }
+            Settlement::Release(delay_ms) => {
+                let fail = v1::FailRequest { queue, receipt, keyspace, ..Default::default() };
+                Kind::Fail(v1::FailRequest { delay_ms: Some(delay_ms), release: true, ..fail })
             }
         };
         Ok(self.tasks.call(kind).await?.applied)
@@ -141,7 +174,12 @@ impl Tasks {
     /// Finds a queue in the ring of `owner`.
     pub(super) async fn locate(owner: &Keyspace, queue: Arc<str>) -> Result<Tasks, Error> {
         let keyspace = store::locate(owner, QUEUES).await?;
-        Ok(Tasks { driver: keyspace.context.driver.clone(), keyspace, queue })
+        Ok(Tasks {
+            driver: keyspace.context.driver.clone(),
+            keyspace,
+            queue,
+            patience: Patience::None,
+        })
     }
 
     /// Returns the field `keyspace` of the queue's calls, which is empty in the ring `default`.
@@ -151,7 +189,7 @@ impl Tasks {
 
     /// Runs a call of the queue's leader.
     pub(super) async fn call(&self, kind: Kind) -> Result<v1::QueueResponse, Error> {
-        self.driver.call_queue(self.keyspace.name(), kind).await
+        self.driver.call_queue(self.keyspace.name(), kind, self.patience).await
     }
 
     /// Estimates the cluster time. Asks a node if none has responded yet, or after a suspension.
@@ -189,14 +227,32 @@ impl Tasks {
         Ok(true)
     }
 
-    /// Settles a task that this client has moved itself.
+    /// Reads the task that a receipt of the leader still holds.
+    async fn find(&self, receipt: &Receipt) -> Result<Option<StoredTask>, Error> {
+        let mut read: BTreeMap<Bytes, Option<v1::Entry>> = BTreeMap::new();
+        loop {
+            let key =
+                match receipt.find(&self.queue, |key| read.get(key).cloned().ok_or(key.clone())) {
+                    Ok(task) => return Ok(task),
+                    Err(unread) => unread,
+                };
+            let entry = self.keyspace.get(key.clone()).await?.map(|it| v1::Entry {
+                value: it.value,
+                version: it.version.0,
+                ..Default::default()
+            });
+            read.insert(key, entry);
+        }
+    }
+
+    /// Settles a task by a move of this client.
     async fn settle(
         &self,
         task: &mut StoredTask,
         receipt: &mut Receipt,
         how: Settlement,
     ) -> Result<bool, Error> {
-        let mut operations = receipt.settle(task, how, self.now_ms().await?);
+        let mut operations = receipt.settle(task, &how, self.now_ms().await?);
         if let Settlement::Extend(_) = how {
             // An older server would refuse the lease record above a quota.
             operations.pop();

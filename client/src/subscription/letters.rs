@@ -77,7 +77,8 @@ mod tests {
             let change = v1::Change { before: entry.clone(), entry, ..Default::default() };
             let body = encode("orders".to_owned(), change);
             let (attempts, created_ms, taken_ms) = (u32::MAX, u64::MAX, u64::MAX);
-            let task = v1::TaskRecord { body, attempts, created_ms, taken_ms };
+            let task =
+                v1::TaskRecord { body, attempts, created_ms, taken_ms, reason: String::new() };
             assert!(task.encoded_len() <= limits::VALUE_BYTES_MAX);
             v1::FailedChange::decode(task.body).unwrap().change.map(|it| it.before_left_out)
         };

@@ -135,7 +135,7 @@ impl Model {
         let mut stagger = self.queues.get(&id).map(|it| it.stagger).unwrap_or_default();
         let (mut operations, mut receipts) = (Vec::new(), Vec::new());
         for task in self.tasks(keyspace, queue).take_while(|task| task.due_ms <= now_ms) {
-            match terms.judge(&task, now_ms, &mut stagger) {
+            match terms.judge(&task, now_ms, receipts.is_empty(), &mut stagger) {
                 Fate::Moved(moves) => operations.extend(moves),
                 Fate::Taken(record) => {
                     let due_ms = after(now_ms, terms.lease_ms);
@@ -162,7 +162,7 @@ impl Model {
         version: u64,
     ) -> Verdict {
         let operations = match self.held_task(keyspace, queue, &receipt) {
-            Some(task) => receipt.settle(&task, how, ms_of(version)),
+            Some(task) => receipt.settle(&task, &how, ms_of(version)),
             None => vec![receipt.check(queue)],
         };
         self.apply_all(keyspace, &operations, version)

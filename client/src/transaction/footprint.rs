@@ -187,7 +187,7 @@ impl Footprint {
         for ((key, is_read), result) in keys.chain(conditions).chain(ranges).zip(results) {
             match (result.condition_failed, is_read) {
                 (true, true) => names.push(quoted(key)),
-                (true, false) => failed.push(quoted(key)),
+                (true, false) => failed.push(key.clone()),
                 (false, _) => {}
             }
             version = version.max(result.current.as_ref().map_or(0, |entry| entry.version.0));
@@ -196,9 +196,11 @@ impl Footprint {
             // A run that needed no version is followed by one whose first read is linearizable too.
             return Spoiled::Changed { names, version: self.version.map_or(0, |_| version) };
         }
-        let message =
-            format!("the condition on {} is false, and nothing was written", listed(&failed));
-        Spoiled::Failed(Error::unsent(ErrorKind::ConditionFailed, message))
+        let names = listed(&Vec::from_iter(failed.iter().map(|key| quoted(key))));
+        let message = format!("the condition on {names} is false, and nothing was written");
+        Spoiled::Failed(
+            Error::unsent(ErrorKind::ConditionFailed, message).with_key(failed.into_iter().next()),
+        )
     }
 
     /// Returns the keys at which the next run takes turns, in ascending order: all written ones,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_client::queue::{Retries, TakenTask};
 use coracle_client::testing::FakeCluster;
 use coracle_client::{Client, EntityRule, ErrorKind, Operation, Queue, Task};
-use coracle_proto::formats::QUEUE_CALLS;
+use coracle_proto::formats::{QUEUE_CALLS, TASK_RELEASE};
 use coracle_proto::v1;
 use futures_util::future::{join, join_all, select_all};
 use prost::Message;
@@ -472,6 +472,67 @@ async fn a_worker_outlasts_an_outage_unless_it_drains() {
     assert_eq!(counts(&queue).await, (0, 0, 0));
     let refused = queue.visibility_timeout(Duration::ZERO).worker().run(handler).await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::InvalidArgument);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_keeps_asking_for_the_results_of_its_take_and_its_answer() {
+    let (fake, queue) = start().await;
+    let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
+    queue.push("a").await.unwrap();
+    let runs = Arc::new(AtomicUsize::new(0));
+    let counted = runs.clone();
+    let worker = queue.worker().stop_on(sleep(100 * SECOND)).run(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async {
+            sleep(8 * SECOND).await;
+            Ok::<_, String>(())
+        }
+    });
+    fake.lose_answers(u64::MAX);
+    let outages = async {
+        sleep(8 * SECOND).await;
+        fake.lose_answers(0);
+        sleep(5 * SECOND).await;
+        fake.lose_requests(u64::MAX);
+        sleep(15 * SECOND).await;
+        fake.lose_requests(0);
+    };
+    join(worker, outages).await.0.unwrap();
+    assert_eq!((runs.load(Ordering::Relaxed), counts(&queue).await), (1, (0, 0, 0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_costs_no_attempt_and_a_dead_task_keeps_its_reason() {
+    for version in [QUEUE_CALLS - 1, QUEUE_CALLS, TASK_RELEASE] {
+        let (_fake, queue) = start_at(version).await;
+        let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
+        queue.push("a").await.unwrap();
+        let mut task = take(&queue).await;
+        assert!(task.extend(60 * SECOND).await.unwrap() && task.release(SECOND).await.unwrap());
+        let runs = AtomicUsize::new(0);
+        let worker = queue.worker().stop_on(sleep(20 * SECOND)).run(move |task| {
+            let run = runs.fetch_add(1, Ordering::Relaxed);
+            if run == 0 {
+                task.release(SECOND);
+            }
+            async move { Err(format!("run {run}")) }
+        });
+        worker.await.unwrap();
+        let dead = queue.dead(1).await.unwrap().remove(0);
+        assert_eq!((dead.attempts, &*dead.reason), (1, "run 1"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lease_cancels_the_handler() {
+    let (_fake, queue) = start().await;
+    queue.push("a").await.unwrap();
+    let worker = queue.worker().drain().run(|_| pending::<Result<(), String>>());
+    let purge = async {
+        sleep(SECOND).await;
+        queue.purge().await.unwrap();
+    };
+    timeout(20 * SECOND, join(worker, purge)).await.unwrap().0.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

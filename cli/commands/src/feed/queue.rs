@@ -22,6 +22,8 @@ struct TaskView {
     created_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     due_ms: Option<u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reason: String,
     body: Text,
     #[serde(skip)]
     encoded_body: String,
@@ -70,6 +72,7 @@ const DEAD_COLUMNS: &[Column<TaskView>] = &[
     Column::text("CREATED", |task| timestamp(task.created_ms)),
     Column::number("ATTEMPTS", |task| task.attempts.to_string()),
     Column::text("BODY", |task| task.encoded_body.clone()),
+    Column::text("REASON", |task| cell(None, task.reason.as_bytes())),
 ];
 
 /// Runs a `queue` subcommand.
@@ -255,15 +258,22 @@ impl TaskView {
             attempts: task.attempts,
             created_ms: task.created_ms,
             due_ms: None,
+            reason: task.reason.clone(),
             body: Text::of(&task.body),
             encoded_body: cell(encoding, &task.body),
         }
     }
 
     fn of_waiting(task: &WaitingTask, encoding: Option<Encoding>) -> TaskView {
-        let WaitingTask { id, body, attempts, created_ms, due_ms, .. } = task.clone();
-        let view = TaskView::of_dead(&DeadTask { id, body, attempts, created_ms }, encoding);
-        TaskView { due_ms: Some(due_ms), ..view }
+        TaskView {
+            id: task.id.to_string(),
+            attempts: task.attempts,
+            created_ms: task.created_ms,
+            due_ms: Some(task.due_ms),
+            reason: String::new(),
+            body: Text::of(&task.body),
+            encoded_body: cell(encoding, &task.body),
+        }
     }
 }
 
