@@ -19,6 +19,7 @@ const HOLDER: &str = "only the holder of the current lease ends or extends an at
 const HIDDEN: &str = "no task is held by two workers within a lease";
 const SKIPPED: &str = "only a take that is unknown or outlasts its lease skips an attempt";
 const OVERLOOKED: &str = "no due task is overlooked";
+const UNSEEN: &str = "a worker's task loses an attempt only if a handler has seen it";
 const DONE: &str = "a task that is done is gone";
 const TEN: &str = "a task is dead after ten attempts, and no sooner";
 
@@ -92,6 +93,18 @@ pub enum QueueOp {
         /// The task.
         task: u64,
     },
+    /// Runs the handler for a task with one attempt. Those have a queue of their own.
+    Handle {
+        /// The task.
+        task: u64,
+    },
+    /// Ends a worker of that queue, which may still be taking one task.
+    Abandon,
+    /// Finds a task of that queue in the final read that has lost its attempt.
+    Spent {
+        /// The task.
+        task: u64,
+    },
     /// Completes the final read.
     Final,
 }
@@ -112,6 +125,7 @@ pub fn check(calls: &[Call<QueueOp>]) -> Vec<Violation> {
             | QueueOp::Overlooked { task }
             | QueueOp::Left { task, .. } => tasks.entry(task).or_default().push((at, call)),
             QueueOp::Doubt | QueueOp::Final => {}
+            QueueOp::Handle { .. } | QueueOp::Abandon | QueueOp::Spent { .. } => {}
         }
     }
     let skips = tasks.iter().flat_map(|(task, of_task)| skips(*task, of_task));
@@ -122,7 +136,27 @@ pub fn check(calls: &[Call<QueueOp>]) -> Vec<Violation> {
         let why = format!("{:?}", of_task.iter().map(|call| call.act).collect::<Vec<_>>());
         Some(Violation { rule, key: format!("task {task}"), why, calls: indexes })
     });
-    violations.collect()
+    violations.chain(unseen(calls)).collect()
+}
+
+/// Finds the tasks that have lost their only attempt unseen, unless abandoned workers explain all.
+fn unseen(calls: &[Call<QueueOp>]) -> Option<Violation> {
+    let (mut handled, mut spent, mut abandoned) = (BTreeSet::new(), BTreeMap::new(), 0);
+    for (at, call) in (0..).zip(calls) {
+        match call.act {
+            QueueOp::Handle { task } => _ = handled.insert(task),
+            QueueOp::Spent { task } => _ = spent.insert(task, at),
+            QueueOp::Abandon => abandoned += 1,
+            _ => {}
+        }
+    }
+    spent.retain(|task, _| !handled.contains(task));
+    (spent.len() > abandoned).then(|| Violation {
+        rule: UNSEEN,
+        key: format!("tasks {:?}", spent.keys()),
+        why: format!("no handler has run, and only {abandoned} workers have ended within a take"),
+        calls: spent.into_values().collect(),
+    })
 }
 
 /// An attempt that no worker has received, with the times between which it was made.

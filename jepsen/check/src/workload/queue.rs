@@ -2,6 +2,8 @@
 //! abandon some, sleep through the lease of others, and fail a few until they are dead.
 //!
 //! The first client moves its tasks itself, as on an older server. The others ask the leader.
+//!
+//! Each client also runs a worker on a second queue, whose tasks have one attempt.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,9 +17,10 @@ use coracle_proto::queue_keys::QueueKey;
 use coracle_proto::v1::TaskRecord;
 use futures_util::TryStreamExt;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
-use super::{Actor, Workload, number_in, outcome_of};
+use super::{Actor, Workload, number_in, outcome_of, until_stopped};
 use crate::checker::Violation;
 use crate::checker::queues::{self, ATTEMPTS_MAX, EXTENSION, LEASE, QueueOp, SLACK, TASKS_MAX};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -37,6 +40,12 @@ const WAIT_MS_MAX: u64 = 300;
 const FINAL_LEASE: Duration = Duration::from_secs(600);
 /// Time for which the final read goes on asking in vain while a task is due.
 const FINAL_PATIENCE: Duration = Duration::from_secs(5);
+/// The queue whose tasks have one attempt.
+const ONCE: &str = "queue-once";
+/// Time between a client's pushes to it.
+const ONCE_PAUSE: Duration = Duration::from_millis(100);
+/// Time after the stop from which its worker may have given up a take: below any call's timeout.
+const STOP_TIME: Duration = Duration::from_millis(500);
 
 /// The queue workload.
 pub struct Queues;
@@ -56,50 +65,14 @@ impl Workload for Queues {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn set_up(client: Client) -> Result<(), Error> {
+        ring::queue(&client, ONCE).create().await?;
         ring::queue(&client, Self::NAME).create().await
     }
 
-    async fn work(mut actor: Actor, calls: Calls<QueueOp>) {
-        let (worker, mut sequence) = (Worker::new(actor.number, &actor.client, LEASE, calls), 0);
-        let mut overslept: VecDeque<(Instant, Task)> = VecDeque::new();
-        while actor.proceed().await {
-            if let Some((_, mut task)) = overslept.pop_front_if(|(end, _)| *end < Instant::now()) {
-                if actor.rng.one_in(3) {
-                    worker.extend(&mut task).await;
-                }
-                worker.end(task, actor.rng.one_in(2)).await;
-            }
-            if actor.rng.one_in(3) {
-                sequence += 1;
-                let task = actor.unique(sequence);
-                // The history has the outcome.
-                let _ = match actor.rng.below(8) {
-                    0 => worker.push(task, None).await,
-                    kind => worker.push(task, Some(DELAY * u32::from(kind <= 2))).await,
-                };
-                continue;
-            }
-            let wait = Duration::from_millis(actor.rng.below(2) * actor.rng.below(WAIT_MS_MAX));
-            // The tasks of a failed take come due again.
-            let tasks = worker.take(wait).await.unwrap_or_default();
-            for mut task in tasks {
-                let fails = (number_in(task.body()) >> 8).is_multiple_of(FAILING_ONE_IN);
-                let kind = actor.rng.below(10);
-                // The checker compares a lease that runs out with the next one.
-                if !fails && (kind <= 1 || task.attempt() > 1) {
-                    worker.read_lease(&task).await;
-                }
-                if actor.rng.one_in(4) {
-                    worker.extend(&mut task).await;
-                }
-                match kind {
-                    _ if fails => worker.end(task, false).await,
-                    0 => drop(task),
-                    1 => overslept.push_back((Instant::now() + LEASE, task)),
-                    kind => worker.end(task, kind != 2).await,
-                }
-            }
-        }
+    async fn work(actor: Actor, calls: Calls<QueueOp>) {
+        let (client, stop) = (actor.client.clone(), actor.stop.clone());
+        let once = Box::pin(work_once(actor.number, client, stop, calls.clone()));
+        tokio::join!(biased; work_by_calls(actor, calls), once);
     }
 
     async fn read_final(client: Client, calls: Calls<QueueOp>) -> Result<(), String> {
@@ -114,12 +87,95 @@ impl Workload for Queues {
         for task in overlooked {
             calls.push(0, began, CallEnd::Ok, QueueOp::Overlooked { task });
         }
+        let taken = stored_tasks(&client, ONCE).await?.into_iter().filter(|it| it.1.attempts > 0);
+        for (_, record) in taken {
+            calls.push(0, began, CallEnd::Ok, QueueOp::Spent { task: number_in(&record.body) });
+        }
         calls.push(0, began, CallEnd::Ok, QueueOp::Final);
         Ok(())
     }
 
     fn check(calls: &[Call<QueueOp>]) -> Vec<Violation> {
         queues::check(calls)
+    }
+}
+
+/// Pushes, takes and settles the tasks of the first queue.
+async fn work_by_calls(mut actor: Actor, calls: Calls<QueueOp>) {
+    let (worker, mut sequence) = (Worker::new(actor.number, &actor.client, LEASE, calls), 0);
+    let mut overslept: VecDeque<(Instant, Task)> = VecDeque::new();
+    while actor.proceed().await {
+        if let Some((_, mut task)) = overslept.pop_front_if(|(end, _)| *end < Instant::now()) {
+            if actor.rng.one_in(3) {
+                worker.extend(&mut task).await;
+            }
+            worker.end(task, actor.rng.one_in(2)).await;
+        }
+        if actor.rng.one_in(3) {
+            sequence += 1;
+            let task = actor.unique(sequence);
+            // The history has the outcome.
+            let _ = match actor.rng.below(8) {
+                0 => worker.push(task, None).await,
+                kind => worker.push(task, Some(DELAY * u32::from(kind <= 2))).await,
+            };
+            continue;
+        }
+        let wait = Duration::from_millis(actor.rng.below(2) * actor.rng.below(WAIT_MS_MAX));
+        // The tasks of a failed take come due again.
+        let tasks = worker.take(wait).await.unwrap_or_default();
+        for mut task in tasks {
+            let fails = (number_in(task.body()) >> 8).is_multiple_of(FAILING_ONE_IN);
+            let kind = actor.rng.below(10);
+            // The checker compares a lease that runs out with the next one.
+            if !fails && (kind <= 1 || task.attempt() > 1) {
+                worker.read_lease(&task).await;
+            }
+            if actor.rng.one_in(4) {
+                worker.extend(&mut task).await;
+            }
+            match kind {
+                _ if fails => worker.end(task, false).await,
+                0 => drop(task),
+                1 => overslept.push_back((Instant::now() + LEASE, task)),
+                kind => worker.end(task, kind != 2).await,
+            }
+        }
+    }
+}
+
+/// Pushes tasks with one attempt, and runs a worker for them. Its leases outlast the run, so it must
+/// learn the result of each take, however long the shard has no majority.
+async fn work_once(
+    number: u32,
+    client: Client,
+    stop: watch::Receiver<bool>,
+    calls: Calls<QueueOp>,
+) {
+    let queue = ring::queue(&client, ONCE).visibility_timeout(FINAL_LEASE);
+    let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
+    let pushing = async {
+        for sequence in 1_u64.. {
+            // Only a task that is stored matters.
+            let _ = queue.push((sequence << 8 | u64::from(number)).to_string()).await;
+            sleep(ONCE_PAUSE).await;
+        }
+    };
+    let history = calls.clone();
+    let worker = queue.worker().stop_on(until_stopped(stop.clone(), std::future::pending()));
+    let working = worker.run(move |task| {
+        let op = QueueOp::Handle { task: number_in(&task.body) };
+        history.push(number, history.now_us(), CallEnd::Ok, op);
+        std::future::ready(Ok::<(), String>(()))
+    });
+    let overdue = async {
+        until_stopped(stop, pushing).await;
+        sleep(STOP_TIME).await;
+    };
+    tokio::select! {
+        biased;
+        Ok(()) = working => {}
+        () = overdue => calls.push(number, calls.now_us(), CallEnd::Ok, QueueOp::Abandon),
     }
 }
 

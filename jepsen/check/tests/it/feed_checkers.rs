@@ -201,6 +201,10 @@ fn lost_tasks_and_shared_leases_are_found() {
         acts.extend((1..=10).map(take).chain([left(10, true), QueueOp::Final]));
         *calls = correct_queue(acts).calls;
     });
+    let (spent, handle) = (QueueOp::Spent { task: 2 }, QueueOp::Handle { task: 2 });
+    queue.breaks("has seen it", |calls| calls.extend(history([spent])));
+    queue.allows(|calls| calls.extend(history([handle, spent])));
+    queue.allows(|calls| calls.extend(history([QueueOp::Abandon, spent])));
     queue.breaks("ten attempts", |calls| calls[3].act = left(9, true));
     queue.breaks("ten attempts", |calls| calls[2].act = take(11));
     queue.breaks(FINAL_READ, |calls| calls.truncate(4));
