@@ -329,6 +329,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Transactions or batches keep conflicting on one entity."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#keys_contended"
+      - alert: CoracleResultsUnreleased
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="results_unreleased"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: results_unreleased
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A shard refuses writes of clients that do not release the results of earlier ones."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#results_unreleased"
       - alert: CoracleCapacityLow
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="capacity_low"}[2m])) > 0
         for: 30m

@@ -8,7 +8,8 @@
 //!
 //! The load is two to five register clients with up to eight calls in flight each, one read-only
 //! client, the callers of `plain_calls`, and the clients of `side_workload`. Replicas are flushed and
-//! compacted throughout, so that reads at old versions meet the GC threshold.
+//! compacted throughout, so that reads at old versions meet the GC threshold. Some seeds end with
+//! the pipelines of `bulk_writer`.
 //!
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
@@ -25,6 +26,7 @@ mod state;
 mod leaks;
 mod write_delays;
 mod contention;
+mod bulk_writer;
 mod final_checks;
 mod regions;
 mod scaling;
@@ -180,6 +182,10 @@ impl Run {
                     self.run_with_faults().await;
                 }
                 final_checks::check(&mut self).await;
+                if disaster.is_none() && self.slowness.is_none() && self.violations.is_empty() {
+                    let written = bulk_writer::check(&self).await;
+                    self.violations.extend(written.err());
+                }
                 // Last, because the other checks allow no write to be lost.
                 let in_faults = disaster == Some(Disaster::MajorityInFaults);
                 let loses_majority = in_faults || disaster == Some(Disaster::Majority);

@@ -61,13 +61,13 @@ use coracle_storage_env::Mutant;
 use crate::command::descriptor::Descriptor;
 use crate::command::{
     AbsorbShard, Action, Change, Command, Entity, Operation, RequestId, SplitShard, Step,
-    StepOutcome, TimestampedCommand, Write,
+    StepOutcome, TimestampedCommand, Write, shares_results,
 };
 use crate::locks::LOCKS_MAX;
 use crate::position::Position;
 use crate::wire::Reader;
 use change_log::EntryChanges;
-use dedup::{IdStatus, WATERMARK_SEQUENCE};
+use dedup::{IdStatus, RefusedClient, WATERMARK_SEQUENCE};
 use history::physical_ms;
 use lineage::LineageRecord;
 use reply::EntryContext;
@@ -130,6 +130,9 @@ pub fn apply(
     if was_frozen && !matches!(decoded.command, Command::Thaw(_)) {
         replies = frozen_replies(state, &context, &decoded.command);
         return Ok(Applied { replies, child, needs_neighbour });
+    }
+    if shares_results(entry) && !Mutant::KeepsReleasedResults.enabled() {
+        state.dedup.share(physical_ms(context.timestamp.max(state.clock)));
     }
     match decoded.command {
         Command::Writes(requests) => {
@@ -329,7 +332,12 @@ fn admit(
     // Results also age by this time. The group clock alone would not advance within the entry if
     // the dedup table were too full to admit a write.
     let now_ms = physical_ms(context.timestamp.max(state.clock));
-    Ok(state.dedup.admit(batch, &request.id, now_ms)?)
+    let status = state.dedup.admit(batch, &request.id, now_ms)?;
+    if let IdStatus::Overloaded { results } = status {
+        let (client, keyspace) = (request.id.client, request.keyspace);
+        state.dedup.note_refused(RefusedClient { client, keyspace, results, at_ms: now_ms });
+    }
+    Ok(status)
 }
 
 /// Returns the outcome for an id that cannot get a result.
@@ -339,7 +347,7 @@ fn refusal_of(status: &IdStatus) -> Outcome {
         IdStatus::Known(_) => Outcome::Invalid { why: ID_CLOSED },
         IdStatus::Expired => Outcome::RetryWindowPassed,
         IdStatus::CreatedInFuture => Outcome::CreatedInFuture,
-        IdStatus::Overloaded => Outcome::Overloaded { retry_after_ms: RETRY_AFTER_MS },
+        IdStatus::Overloaded { .. } => Outcome::Overloaded { retry_after_ms: RETRY_AFTER_MS },
     }
 }
 

@@ -67,6 +67,9 @@ pub(crate) trait HostServices: Send + Sync + 'static {
     /// Returns the size of the largest entry that the log accepts.
     fn entry_bytes_max(&self) -> u64;
 
+    /// Returns the cluster's active version, or a lower one while the node does not know it.
+    fn active_version(&self) -> u32;
+
     /// Returns the node's batch interval.
     fn batch_interval(&self) -> Arc<BatchInterval>;
 

@@ -12,6 +12,7 @@ mod transaction;
 pub(crate) mod transaction_bytes;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_proto::formats;
 
 use crate::wire::Reader;
 use descriptor::Descriptor;
@@ -47,6 +48,8 @@ const KIND_LOG_SETTINGS: u8 = 15;
 const KIND_BEGIN_IMPORTS: u8 = 16;
 const KIND_IMPORT: u8 = 17;
 const KIND_END_IMPORTS: u8 = 18;
+const KIND_SHARING_WRITES: u8 = 19;
+const KIND_SHARING_STEPS: u8 = 20;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -280,25 +283,42 @@ pub struct TimestampedCommand {
 
 /// Returns whether an encoded [`TimestampedCommand`] holds [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
-    encoded.starts_with(&[FORMAT_VERSION, KIND_WRITES])
+    matches!(encoded, [FORMAT_VERSION, KIND_WRITES | KIND_SHARING_WRITES, ..])
+}
+
+/// Returns whether an encoded [`TimestampedCommand`] makes its group share the dedup table among
+/// the clients, from this entry on.
+pub(crate) fn shares_results(encoded: &[u8]) -> bool {
+    matches!(encoded, [FORMAT_VERSION, KIND_SHARING_WRITES | KIND_SHARING_STEPS, ..])
 }
 
 /// Returns the number of writes or steps in an encoded [`TimestampedCommand`], without decoding
 /// them; 0 for other commands.
 pub(crate) fn request_count(encoded: &[u8]) -> usize {
-    let [FORMAT_VERSION, KIND_WRITES | KIND_STEPS, rest @ ..] = encoded else { return 0 };
+    let [FORMAT_VERSION, kind, rest @ ..] = encoded else { return 0 };
+    if !matches!(*kind, KIND_WRITES | KIND_STEPS | KIND_SHARING_WRITES | KIND_SHARING_STEPS) {
+        return 0;
+    }
     // It follows the timestamp and the ceiling.
     let count = rest.get(8 + 8..).and_then(<[u8]>::first_chunk);
     count.map_or(0, |count| u32::from_be_bytes(*count) as usize)
 }
 
 impl TimestampedCommand {
-    /// Encodes the entry's payload.
+    /// Encodes the entry's payload, in the oldest format that can hold it.
     pub fn encode(&self) -> Bytes {
+        self.encode_at(formats::FIRST)
+    }
+
+    /// Encodes the entry's payload, so that apply follows the rules of an active version.
+    pub fn encode_at(&self, active_version: u32) -> Bytes {
+        let shares = active_version >= formats::SAFE_DEFAULTS;
         let mut out = BytesMut::with_capacity(self.command.size());
         out.put_u8(FORMAT_VERSION);
         out.put_u8(match &self.command {
+            Command::Writes(_) if shares => KIND_SHARING_WRITES,
             Command::Writes(_) => KIND_WRITES,
+            Command::Steps(_) if shares => KIND_SHARING_STEPS,
             Command::Steps(_) => KIND_STEPS,
             Command::RaiseCeiling => KIND_RAISE_CEILING,
             Command::InitDescriptor(_) => KIND_INIT_DESCRIPTOR,
@@ -359,7 +379,7 @@ impl TimestampedCommand {
         let kind = reader.u8()?;
         let (timestamp, ceiling) = (reader.u64()?, reader.u64()?);
         let command = match kind {
-            KIND_WRITES => {
+            KIND_WRITES | KIND_SHARING_WRITES => {
                 let count = reader.count(WRITE_OVERHEAD_BYTES)?;
                 let mut writes = Vec::with_capacity(count);
                 for _ in 0..count {
@@ -367,7 +387,7 @@ impl TimestampedCommand {
                 }
                 Command::Writes(writes)
             }
-            KIND_STEPS => {
+            KIND_STEPS | KIND_SHARING_STEPS => {
                 let count = reader.count(WRITE_OVERHEAD_BYTES)?;
                 let steps = (0..count).map(|_| Step::get(&mut reader));
                 Command::Steps(steps.collect::<Result<_, _>>()?)

@@ -36,6 +36,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::apply::dedup::{DedupSize, RefusedClient};
 use crate::campaigns::Campaigns;
 use crate::clock::HostServices;
 use crate::command::Command;
@@ -263,6 +264,17 @@ impl Group {
     /// Returns the replicated arc and epoch; `None` until the first descriptor is applied.
     pub fn descriptor(&self) -> Option<Descriptor> {
         self.state.descriptor()
+    }
+
+    /// Returns the size of this replica's dedup table.
+    pub fn dedup_size(&self) -> DedupSize {
+        self.state.dedup_size()
+    }
+
+    /// Returns the last write for which the dedup table had no room, unless a client with more
+    /// results was refused just before.
+    pub fn refused_client(&self) -> Option<RefusedClient> {
+        self.state.refused_client()
     }
 
     /// Returns the applied group clock: the highest version assigned so far.

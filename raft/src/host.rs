@@ -28,7 +28,7 @@ mod short_leases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -198,6 +198,7 @@ impl Host {
             observer: options.observer,
             snapshot_slots: Arc::default(),
             reserve_bytes: AtomicU64::new(0),
+            active_version: AtomicU32::new(coracle_proto::formats::FIRST),
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
@@ -254,6 +255,11 @@ impl Host {
     /// Call it before opening the replicas.
     pub fn set_disk_reserve(&self, bytes: u64) {
         self.context.reserve_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Lets the leaders on this node propose entries with the rules of an active version.
+    pub fn raise_active_version(&self, version: u32) {
+        self.context.active_version.fetch_max(version, Ordering::Relaxed);
     }
 
     /// Sets the bytes per second at which each snapshot is sent.

@@ -1,7 +1,7 @@
 //! Defines the context that the host passes to each group at start.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_storage::log::Log;
@@ -37,6 +37,8 @@ pub(crate) struct HostContext {
     pub(crate) snapshot_slots: Arc<SnapshotSlots>,
     /// See [`Host::set_disk_reserve`](crate::host::Host::set_disk_reserve).
     pub(crate) reserve_bytes: AtomicU64,
+    /// See [`Host::raise_active_version`](crate::host::Host::raise_active_version).
+    pub(crate) active_version: AtomicU32,
     pub(crate) stop: CancellationToken,
     pub(crate) healthy: AtomicBool,
     /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).
@@ -69,6 +71,10 @@ impl HostServices for HostContext {
 
     fn entry_bytes_max(&self) -> u64 {
         self.log.entry_bytes_max()
+    }
+
+    fn active_version(&self) -> u32 {
+        self.active_version.load(Ordering::Relaxed)
     }
 
     fn batch_interval(&self) -> Arc<BatchInterval> {

@@ -540,7 +540,8 @@ impl ProposerTask {
         let now = self.now;
         let timestamp = now.max(self.timestamps.last + 1);
         let ceiling = (now + CEILING_AHEAD).max(timestamp + CEILING_AHEAD_MIN).max(ceiling_min);
-        let encoded = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
+        let entry = TimestampedCommand { timestamp, ceiling, command };
+        let encoded = EncodedCommand(entry.encode_at(self.context.active_version()));
         let (bytes, max) = (encoded.0.len() as u64, self.context.entry_bytes_max());
         if bytes > max {
             // A failed append would stop the group.

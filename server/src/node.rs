@@ -390,7 +390,7 @@ impl NodeContext {
         self.parts.exec.spawn("persist map", Box::pin(async move { ctx.persist_maps().await }));
         let ctx = self.clone();
         self.parts.exec.spawn("lost nodes", Box::pin(async move { ctx.follow_lost_nodes().await }));
-        tokio::join!(self.clone().persist_peer_starts(), self.disconnect_older_peers());
+        tokio::join!(self.clone().persist_peer_starts(), self.follow_active_version(&member.host));
     }
 
     /// Activates membership. Installs the client routes first, so that any client that learns of

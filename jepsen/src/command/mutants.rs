@@ -20,6 +20,8 @@
 //! probes of `simulation::write_delays`. `interval-never-ends` needs a leader on a node that
 //! simulates overload, whose shard then takes no write.
 //!
+//! `keeps-released-results` needs the pipelines of `simulation::bulk_writer`.
+//!
 //! `checks-only-home-arc` needs a batch just behind a split in the log, and `recommits-after-split`
 //! a retry on the child; `nemesis::retries` sends both. `checks-only-home-locks` needs a transfer
 //! within a shard while one across shards has locked an account.

@@ -8,6 +8,7 @@ mod compare;
 mod keyspaces;
 mod plain_gets;
 mod regions;
+mod results;
 mod shard_count;
 mod sick_nodes;
 mod simulation;

@@ -30,10 +30,14 @@
 //! The `ResultAge` index orders results and client watermarks by creation time. A client watermark
 //! is indexed at the end of the minute of the client's newest request, so a busy client moves it
 //! only once a minute.
+//!
+//! From active version 7 the table is *shared* (see `shares`). That changes how soon released
+//! results are deleted and which new ids are refused, but not which ids are new.
 
 mod recent;
+mod shares;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -45,10 +49,13 @@ use super::result::PLAIN_RESULT_BYTES;
 use crate::command::RequestId;
 use crate::wire::{Malformed, Reader};
 use recent::{ClientWatermark, DROP_STEP, DedupCache, ResultInfo};
+use shares::{Share, Shares};
+
+pub use shares::RefusedClient;
 
 /// Results per group: one minute of 3,300 writes/s from clients that never advance their watermark
 /// (others leave very few). Beyond it the oldest are evicted; if all are younger than
-/// [`AGE_MS_MIN`], new writes are refused as overload.
+/// [`AGE_MS_MIN`], new writes are refused as overload. One client gets at most half.
 pub const RESULTS_MAX: u64 = 200_000;
 /// Bytes of results per group. A typical result takes about 150 bytes, so the count limit is
 /// reached first; a thousand failed conditions take 13 KB. Enforced like [`RESULTS_MAX`].
@@ -89,6 +96,8 @@ const MINUTE_MS: u64 = 60_000;
 const RESULT_OVERHEAD_BYTES: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
+/// The format of a record that ends with [`Shares`] or a [`Share`].
+const FORMAT_SHARED: u8 = 2;
 
 /// The age index value of a plain result, shared to save an allocation per write.
 static PLAIN_AGE: [u8; 9] = encode_age(RESULT_OVERHEAD_BYTES + PLAIN_RESULT_BYTES as u64);
@@ -122,6 +131,8 @@ pub struct Dedup {
     pub watermarks: u64,
     /// Lower bound of the age index, where the next scan starts.
     oldest_ms: u64,
+    /// `None` until the table is shared.
+    shares: Option<Shares>,
     bounds: Bounds,
     cache: DedupCache,
     /// Changed client watermarks that are not in the batch yet. Empty between entries.
@@ -173,8 +184,11 @@ pub(crate) enum IdStatus {
     Expired,
     /// The creation time is ahead of every server's clock.
     CreatedInFuture,
-    /// The table is full and nothing is old enough to evict.
-    Overloaded,
+    /// The table or the client's share of it is full, and nothing is old enough to evict.
+    Overloaded {
+        /// The results that count in the client's share.
+        results: u64,
+    },
 }
 
 impl Default for Dedup {
@@ -185,6 +199,7 @@ impl Default for Dedup {
             result_bytes: 0,
             watermarks: 0,
             oldest_ms: 0,
+            shares: None,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
             unwritten: BTreeMap::new(),
@@ -205,13 +220,31 @@ impl Dedup {
         DedupSize { results, result_bytes, watermarks }
     }
 
+    /// Shares the table from `now_ms` on, unless it is shared.
+    pub(crate) fn share(&mut self, now_ms: u64) {
+        // The marker of a withdrawal is a millisecond younger than its batch.
+        let newest_ms = if self.results == 0 { 0 } else { now_ms + CREATED_AHEAD_MS_MAX + 1 };
+        self.shares
+            .get_or_insert(Shares { counted_above_ms: newest_ms, releasing: BTreeSet::new() });
+    }
+
+    /// Returns a recent refusal for lack of room, preferring a client with many results.
+    pub(crate) fn refused(&self) -> Option<RefusedClient> {
+        self.cache.refused()
+    }
+
+    /// Notes a refusal for [`Dedup::refused`].
+    pub(crate) fn note_refused(&mut self, refused: RefusedClient) {
+        self.cache.note_refused(refused);
+    }
+
     /// Returns whether the cache suffices to admit `id` at `now_ms`: it is no retry, its client's
     /// records are cached, and a few more writes evict nothing.
     pub(crate) fn admits_from_cache(&self, id: &RequestId, now_ms: u64) -> bool {
         let oldest_ms = self.oldest_ms.min(id.created_ms);
         now_ms.saturating_sub(oldest_ms) < AGE_MS_MAX + AGE_STEP_MS
-            && self.results < self.bounds.results / 2
-            && self.result_bytes < self.bounds.result_bytes / 2
+            && !self.is_half_full()
+            && self.shares.as_ref().is_none_or(|shares| shares.releasing.is_empty())
             && self.is_surely_new(id)
     }
 
@@ -247,18 +280,22 @@ impl Dedup {
             return Ok(IdStatus::CreatedInFuture);
         }
         self.evict_aged(batch, now_ms)?;
+        if let Some(client) = self.shares.as_mut().and_then(|it| it.releasing.pop_first()) {
+            self.drop_answered(batch, client)?;
+        }
         if self.is_full(watermark.is_none()) {
             self.drop_answered(batch, id.client)?;
         }
-        if self.is_full(watermark.is_none()) {
+        if self.is_full(watermark.is_none()) || self.exceeds_share(batch, id)? {
             self.evict_before(batch, now_ms.saturating_sub(AGE_MS_MIN))?;
         }
         // Checked after eviction, which may raise the eviction watermark.
         if id.created_ms <= self.evicted_ms {
             return Ok(IdStatus::Expired);
         }
-        if self.is_full(watermark.is_none()) {
-            return Ok(IdStatus::Overloaded);
+        if self.is_full(watermark.is_none()) || self.exceeds_share(batch, id)? {
+            let results = self.watermark(batch, id.client)?.map_or(0, |it| it.share.results);
+            return Ok(IdStatus::Overloaded { results });
         }
         Ok(IdStatus::New)
     }
@@ -295,6 +332,7 @@ impl Dedup {
                     lowest_unanswered,
                     dropped_below: lowest_unanswered,
                     newest_ms,
+                    share: Share::default(),
                 };
                 self.cache.load(id.client, watermark, Vec::new());
                 self.put_watermark(id.client, watermark);
@@ -307,8 +345,7 @@ impl Dedup {
             watermark.newest_ms = newest_ms;
             self.put_watermark(id.client, watermark);
         }
-        self.put_result(batch, (id.client, id.sequence, id.created_ms), result);
-        Ok(())
+        self.put_result(batch, (id.client, id.sequence, id.created_ms), result)
     }
 
     /// Returns whether there is no space for a new result or, for a new client, its watermark.
@@ -316,6 +353,39 @@ impl Dedup {
         self.results >= self.bounds.results
             || self.result_bytes >= self.bounds.result_bytes
             || (new_client && self.watermarks >= self.bounds.watermarks)
+    }
+
+    fn is_half_full(&self) -> bool {
+        self.results >= self.bounds.results / 2 || self.result_bytes >= self.bounds.result_bytes / 2
+    }
+
+    /// Returns whether the client has as many unreleased results as the table has room left. The
+    /// write that holds back its watermark passes, because until then it can release nothing.
+    fn exceeds_share(&mut self, batch: &mut IndexedBatch, id: &RequestId) -> Result<bool, Error> {
+        if self.shares.is_none() || !self.is_half_full() {
+            return Ok(false);
+        }
+        let Some(watermark) = self.watermark(batch, id.client)? else {
+            return Ok(false);
+        };
+        let has_room = self.results + watermark.share.results < self.bounds.results
+            && self.result_bytes + watermark.share.bytes < self.bounds.result_bytes;
+        // With released results left, this write has just dropped many more than it adds.
+        if has_room || watermark.dropped_below < watermark.lowest_unanswered {
+            return Ok(false);
+        }
+        if id.sequence > watermark.lowest_unanswered {
+            return Ok(true);
+        }
+        // A client may repeat one sequence with ever new creation times.
+        let same = id.sequence..id.sequence + 1;
+        let cached = self.cache.results(id.client, same.clone(), 1);
+        Ok(!cached.map_or_else(|| read_results(batch, id.client, same, 1), Ok)?.is_empty())
+    }
+
+    /// Returns whether a result with this creation time counts in its client's share.
+    fn is_counted(&self, created_ms: u64) -> bool {
+        self.shares.as_ref().is_some_and(|shares| created_ms > shares.counted_above_ms)
     }
 
     /// Lowers the scan start for a new age index record at `created_ms` or later.
@@ -334,14 +404,19 @@ impl Dedup {
         let Some(mut watermark) = self.watermark(batch, id.client)? else {
             return Ok(None);
         };
-        if id.lowest_unanswered <= watermark.lowest_unanswered {
-            return Ok(Some(watermark));
-        }
-        watermark.lowest_unanswered = id.lowest_unanswered;
-        if watermark.lowest_unanswered - watermark.dropped_below >= DROP_STEP {
+        let rises = id.lowest_unanswered > watermark.lowest_unanswered;
+        watermark.lowest_unanswered = watermark.lowest_unanswered.max(id.lowest_unanswered);
+        let undropped = watermark.lowest_unanswered - watermark.dropped_below;
+        let drops = match self.shares {
+            Some(_) => undropped > 0,
+            None => rises && undropped >= DROP_STEP,
+        };
+        if drops {
             self.drop_below_watermark(batch, id.client, &mut watermark)?;
         }
-        self.put_watermark(id.client, watermark);
+        if rises || drops {
+            self.put_watermark(id.client, watermark);
+        }
         Ok(Some(watermark))
     }
 
@@ -377,10 +452,19 @@ impl Dedup {
             batch.change_result(ResultOp { client, sequence, created: created_ms, values: None });
             self.cache.remove_result(client, (sequence, created_ms));
             self.uncount_result(bytes)?;
+            if self.is_counted(created_ms) {
+                watermark.share.remove(bytes);
+            }
             if !is_complete {
                 // Results with this sequence and another creation time may remain.
                 watermark.dropped_below = sequence;
             }
+        }
+        if let Some(Shares { releasing, .. }) = &mut self.shares {
+            match is_complete {
+                true => releasing.remove(&client),
+                false => releasing.insert(client),
+            };
         }
         if is_complete && !is_cached && self.cache.should_load(client, dropped) {
             // Usually runs once per busy client after a restart.
@@ -436,8 +520,13 @@ impl Dedup {
             } else {
                 batch.delete_raw(key::result(client, sequence, created));
                 self.cache.remove_result(client, (sequence, created));
-                self.uncount_result(decode_age(age).map_err(|_| corruption("age index value"))?)?;
+                let bytes = decode_age(age).map_err(|_| corruption("age index value"))?;
+                self.uncount_result(bytes)?;
                 let watermark = self.watermark(batch, client)?;
+                if let Some(mut watermark) = watermark.filter(|_| self.is_counted(created)) {
+                    watermark.share.remove(bytes);
+                    self.put_watermark(client, watermark);
+                }
                 if watermark.is_none_or(|watermark| sequence >= watermark.lowest_unanswered) {
                     self.raise_eviction_watermark(created);
                 }
@@ -450,7 +539,8 @@ impl Dedup {
     }
 
     /// Merges another group's table: the union of results, and the higher client and eviction
-    /// watermarks. Then evicts any excess that is old enough at `now_ms`.
+    /// watermarks. Then evicts any excess that is old enough at `now_ms`. It is shared if this one
+    /// is, and counts the other's results by its own rule.
     pub(crate) fn merge(
         &mut self,
         batch: &mut IndexedBatch,
@@ -459,16 +549,6 @@ impl Dedup {
         now_ms: u64,
     ) -> Result<(), Error> {
         self.cache = DedupCache::default();
-        let mut cursor = view.seek(Kind::Result.range(), false)?;
-        while let Some((raw_key, result)) = cursor.next()? {
-            let Some(Key::Result { client, sequence, created }) = Key::decode(&raw_key) else {
-                return Err(corruption("a result's key"));
-            };
-            if batch.get(&raw_key)?.is_some() {
-                continue;
-            }
-            self.put_result(batch, (client, sequence, created), result);
-        }
         let mut cursor = view.seek(Kind::Watermark.range(), false)?;
         while let Some((raw_key, bytes)) = cursor.next()? {
             let Some(Key::Watermark { client }) = Key::decode(&raw_key) else {
@@ -479,7 +559,7 @@ impl Dedup {
                 None => {
                     self.lower_scan_start(theirs.newest_ms);
                     self.watermarks += 1;
-                    theirs
+                    ClientWatermark { share: Share::default(), ..theirs }
                 }
                 Some(ours) => {
                     let old = key::result_age(ours.newest_ms, client, WATERMARK_SEQUENCE);
@@ -489,11 +569,24 @@ impl Dedup {
                         // Neither group has results below the lower value.
                         dropped_below: ours.dropped_below.min(theirs.dropped_below),
                         newest_ms: ours.newest_ms.max(theirs.newest_ms),
+                        share: ours.share,
                     }
                 }
             };
             put_watermark_age(batch, watermark.newest_ms, client);
             self.put_watermark(client, watermark);
+        }
+        let mut cursor = view.seek(Kind::Result.range(), false)?;
+        while let Some((raw_key, result)) = cursor.next()? {
+            let Some(Key::Result { client, sequence, created }) = Key::decode(&raw_key) else {
+                return Err(corruption("a result's key"));
+            };
+            if batch.get(&raw_key)?.is_none() {
+                self.put_result(batch, (client, sequence, created), result)?;
+            }
+        }
+        if let Some((ours, theirs)) = self.shares.as_mut().zip(other.shares.as_ref()) {
+            ours.releasing.extend(&theirs.releasing);
         }
         self.raise_eviction_watermark(other.evicted_ms);
         // Otherwise writes would be refused until their incremental evictions had freed enough
@@ -506,14 +599,20 @@ impl Dedup {
         Ok(())
     }
 
-    /// Stores a new result and its age index record.
+    /// Stores a new result and its age index record, and counts it in its client's share.
     fn put_result(
         &mut self,
         batch: &mut IndexedBatch,
         (client, sequence, created_ms): (u64, u64, u64),
         result: Bytes,
-    ) {
+    ) -> Result<(), Error> {
         let bytes = RESULT_OVERHEAD_BYTES + result.len() as u64;
+        if self.is_counted(created_ms)
+            && let Some(mut watermark) = self.watermark(batch, client)?
+        {
+            watermark.share.add(bytes);
+            self.put_watermark(client, watermark);
+        }
         self.lower_scan_start(created_ms);
         self.cache.store(client, ResultInfo { sequence, created_ms, bytes });
         self.results += 1;
@@ -524,6 +623,7 @@ impl Dedup {
         };
         let values = Some([result, age]);
         batch.change_result(ResultOp { client, sequence, created: created_ms, values });
+        Ok(())
     }
 
     fn raise_eviction_watermark(&mut self, created_ms: u64) {
@@ -554,11 +654,16 @@ impl Dedup {
     /// a busy client raise its watermark.
     pub(crate) fn write_watermarks(&mut self, batch: &mut IndexedBatch) {
         while let Some((client, watermark)) = self.unwritten.pop_first() {
-            let mut out = BytesMut::with_capacity(25);
-            out.put_u8(FORMAT_VERSION);
+            let has_share = watermark.share != Share::default();
+            let mut out = BytesMut::with_capacity(41);
+            out.put_u8(if has_share { FORMAT_SHARED } else { FORMAT_VERSION });
             out.put_u64(watermark.lowest_unanswered);
             out.put_u64(watermark.dropped_below);
             out.put_u64(watermark.newest_ms);
+            if has_share {
+                out.put_u64(watermark.share.results);
+                out.put_u64(watermark.share.bytes);
+            }
             batch.put_raw(key::watermark(client), out.freeze());
         }
     }
@@ -570,22 +675,24 @@ impl Dedup {
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
         assert!(self.unwritten.is_empty(), "no client watermark is unwritten between entries");
-        out.put_u8(FORMAT_VERSION);
+        out.put_u8(if self.shares.is_some() { FORMAT_SHARED } else { FORMAT_VERSION });
         out.put_u64(self.evicted_ms);
         out.put_u64(self.results);
         out.put_u64(self.result_bytes);
         out.put_u64(self.watermarks);
         out.put_u64(self.oldest_ms);
+        self.shares.iter().for_each(|shares| shares.put(out));
     }
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Dedup, Malformed> {
-        check_format(reader)?;
+        let is_shared = is_shared_format(reader)?;
         Ok(Dedup {
             evicted_ms: reader.u64()?,
             results: reader.u64()?,
             result_bytes: reader.u64()?,
             watermarks: reader.u64()?,
             oldest_ms: reader.u64()?,
+            shares: is_shared.then(|| Shares::get(reader)).transpose()?,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
             unwritten: BTreeMap::new(),
@@ -630,11 +737,15 @@ pub(super) fn peek(batch: &mut IndexedBatch, id: &RequestId) -> Result<Option<Id
 
 fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
     let mut reader = Reader::new(bytes);
-    check_format(&mut reader)?;
+    let has_share = is_shared_format(&mut reader)?;
     let watermark = ClientWatermark {
         lowest_unanswered: reader.u64()?,
         dropped_below: reader.u64()?,
         newest_ms: reader.u64()?,
+        share: match has_share {
+            true => Share { results: reader.u64()?, bytes: reader.u64()? },
+            false => Share::default(),
+        },
     };
     reader.end()?;
     Ok(watermark)
@@ -656,6 +767,14 @@ fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {
     let result_bytes = reader.u64()?;
     reader.end()?;
     Ok(result_bytes)
+}
+
+fn is_shared_format(reader: &mut Reader) -> Result<bool, Malformed> {
+    match reader.u8()? {
+        FORMAT_VERSION => Ok(false),
+        FORMAT_SHARED => Ok(true),
+        _ => Err(Malformed("unknown record format version")),
+    }
 }
 
 fn check_format(reader: &mut Reader) -> Result<(), Malformed> {

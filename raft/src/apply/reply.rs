@@ -78,7 +78,7 @@ pub enum Outcome {
     CreatedInFuture,
     /// The delete-range's fence is ahead of the group clock. Not applied, and no result was stored.
     FenceBeyondClock,
-    /// The dedup table is full of results too recent to evict. Not applied.
+    /// The dedup table, or the client's share, is full of results too recent to evict. Not applied.
     Overloaded {
         /// Delay before retrying with the same id.
         retry_after_ms: u64,

@@ -8,7 +8,7 @@ use coracle_storage::state::{CachedReads, Engine, Filter, FilterState, MetaName,
 
 use super::child_backlog::ChildBacklog;
 use super::recent_imports::RecentImports;
-use crate::apply::dedup::DedupSize;
+use crate::apply::dedup::{DedupSize, RefusedClient};
 use crate::apply::history::History;
 use crate::apply::{GroupState, Membership, MergeState};
 use crate::command::descriptor::Descriptor;
@@ -61,6 +61,7 @@ pub(super) struct Summary {
     pub(super) merge: MergeState,
     pub(super) durable: DurableProgress,
     pub(super) dedup_size: DedupSize,
+    pub(super) refused_client: Option<RefusedClient>,
 }
 
 /// The merge progress that survives a crash of this replica.
@@ -100,6 +101,7 @@ impl LiveState {
             merge: self.group.merge,
             durable: self.durable,
             dedup_size: self.group.dedup.size(),
+            refused_client: self.group.dedup.refused(),
         }
     }
 

@@ -12,7 +12,7 @@ use coracle_storage_env::Mutant;
 use super::applied_state::{AppliedState, no_store};
 use super::live_state::encode_clean_epoch;
 use super::local_groups::FrozenReplica;
-use crate::apply::dedup::DedupSize;
+use crate::apply::dedup::{DedupSize, RefusedClient};
 use crate::apply::{GroupState, Neighbour};
 use crate::command::AbsorbShard;
 use crate::merge_status::{Absorbed, Frozen, MergeStatus};
@@ -230,6 +230,11 @@ impl AppliedState {
     /// Returns the size of the dedup table.
     pub(crate) fn dedup_size(&self) -> DedupSize {
         self.0.summary.read().dedup_size
+    }
+
+    /// Returns a recent write for which the dedup table had no room.
+    pub(crate) fn refused_client(&self) -> Option<RefusedClient> {
+        self.0.summary.read().refused_client
     }
 }
 

@@ -262,6 +262,18 @@ fn golden_bytes_of_delete_ranges() {
 }
 
 #[test]
+fn active_version_7_changes_only_the_kind_of_writes_and_steps() {
+    let kinds = [(sample().command, 19), (Command::Steps(Vec::new()), 20), (Command::StartLog, 13)];
+    for (command, kind) in kinds {
+        let entry = TimestampedCommand { command, ..sample() };
+        let (old, new) = (entry.encode(), entry.encode_at(7));
+        assert_eq!(entry.encode_at(6), old);
+        assert_eq!((new[0], new[1], &new[2..]), (1, kind, &old[2..]));
+        assert_eq!(TimestampedCommand::decode(&new), Ok(entry));
+    }
+}
+
+#[test]
 fn unknown_version_and_unknown_kinds_are_errors() {
     let good = sample().encode();
     let changed = |at: usize, to: u8| {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_proto::formats;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
     Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, Pin, RequestId,
@@ -315,9 +316,11 @@ impl LogBuilder {
 
     fn push(&mut self, command: Command) {
         let timestamp = self.now_ms.saturating_add_signed(self.skew_ms) << 16;
-        let entry =
-            TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }.encode();
         let index = self.log.len() as u64 + 1;
+        // The upgrade is finalized within most histories, and some leaders learn of it late.
+        let active = if index > 12 && index % 5 > 0 { formats::NEWEST } else { formats::FIRST };
+        let entry = TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }
+            .encode_at(active);
         self.log.push((self.term, index, Payload::Command(entry)));
     }
 }

@@ -20,13 +20,13 @@ pub(crate) struct TestGroup {
     pub(crate) now_ms: u64,
     pub(crate) term: u64,
     pub(crate) index: u64,
+    pub(crate) active_version: u32,
 }
 
 impl TestGroup {
     /// Creates a group that owns the whole ring at epoch 1.
     pub(crate) fn new(bounds: Bounds) -> TestGroup {
-        let mut group =
-            TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
+        let mut group = TestGroup::fresh(bounds);
         let descriptor = Descriptor { shard: 1, ring: 0, arc: Some((0, 0)), epoch: 1 };
         group.entry(Command::InitDescriptor(descriptor));
         group
@@ -34,14 +34,15 @@ impl TestGroup {
 
     /// Creates a group without a descriptor.
     pub(crate) fn fresh(bounds: Bounds) -> TestGroup {
-        TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 }
+        let (store, active_version) = (Store::new(bounds), coracle_proto::formats::FIRST);
+        TestGroup { store, now_ms: START_MS, term: 1, index: 0, active_version }
     }
 
     pub(crate) fn entry(&mut self, command: Command) -> Vec<Reply> {
         let timestamp = self.now_ms << 16;
         self.index += 1;
-        let entry =
-            TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }.encode();
+        let entry = TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }
+            .encode_at(self.active_version);
         let log = [(self.term, self.index, Payload::Command(entry))];
         self.store.apply(&log).expect("a valid entry")
     }

@@ -45,6 +45,7 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
         );
     }
     check_counts(&raw, dedup);
+    check_shares(&raw);
     dedup.evicted_ms
 }
 
@@ -78,6 +79,26 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
     assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, watermarks));
     assert_eq!(ages, results + watermarks, "every age entry has its record");
     assert!(results <= BOUNDS.results && watermarks <= BOUNDS.watermarks, "the bounds hold");
+}
+
+/// Checks that each client watermark has the number and the bytes of its client's counted results.
+pub(crate) fn check_shares(raw: &Raw) {
+    let table = &raw[&Bytes::from_static(b"\x01\x06")];
+    let counted_above_ms = if table[0] == 2 { number(table, 41) } else { u64::MAX };
+    let (mut counted, mut stored) = (BTreeMap::<u64, (u64, u64)>::new(), BTreeMap::new());
+    for (key, value) in raw {
+        match Key::decode(key) {
+            Some(Key::Result { client, created, .. }) if created > counted_above_ms => {
+                let (results, bytes) = counted.entry(client).or_default();
+                (*results, *bytes) = (*results + 1, *bytes + 100 + value.len() as u64);
+            }
+            Some(Key::Watermark { client }) if value[0] == 2 => {
+                stored.insert(client, (number(value, 25), number(value, 33)));
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(stored, counted, "a share has the counted results of its client");
 }
 
 fn check_reads(store: &Store, model: &Model) {

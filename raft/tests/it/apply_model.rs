@@ -241,7 +241,8 @@ impl Model {
         // A client watermark ages from the minute of its newest request.
         let clients: BTreeSet<_> = since(120_000).map(|id| id.0).collect();
         // The largest results of these histories take a quarter of a kilobyte.
-        since(60_000).count() as u64 >= BOUNDS.results.min(BOUNDS.result_bytes / 250)
+        // One client gets half of the table.
+        since(60_000).count() as u64 >= BOUNDS.results.min(BOUNDS.result_bytes / 250) / 2
             || clients.len() as u64 >= BOUNDS.watermarks
     }
 

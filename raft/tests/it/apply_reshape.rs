@@ -267,6 +267,34 @@ fn plan_to_absorb(right: &TestGroup) -> AbsorbShard {
 }
 
 #[test]
+fn merge_counts_shares_anew_whichever_side_has_them() {
+    let versions = [coracle_proto::formats::ROUNDS, coracle_proto::formats::SAFE_DEFAULTS];
+    for (ours, theirs) in versions.into_iter().flat_map(|it| versions.map(|other| (it, other))) {
+        let (mut left, mut right) = neighbours();
+        (left.active_version, right.active_version) = (ours, theirs);
+        let upper = |id| Write { position: AT, ..request(id, vec![put("u", "v")]) };
+        left.write(request(left.id(1, 1), vec![put("l", "v")]));
+        // As after a split, one result is on both sides.
+        let mut kept = [(1, 1), (1, 2)].map(|(client, at)| upper(right.id(client, at))).to_vec();
+        right.entry(Command::Writes((0..300).map(|at| upper(right.id(2, at))).collect()));
+        kept.push(upper(RequestId { lowest_unanswered: 300, ..right.id(2, 300) }));
+        right.entry(Command::Writes(kept.clone()));
+        announce(&mut left, true);
+        announce(&mut right, false);
+        right.entry(Command::Freeze(FreezeShard { planned: PLANNED, merge: 7 }));
+        absorb(&mut left, &right, &plan_to_absorb(&right));
+        crate::apply_histories::check_shares(&left.store.raw());
+        left.active_version = versions[1];
+        assert!(left.entry(Command::Writes(kept)).iter().all(|reply| reply.duplicate));
+        for at in 3..8 {
+            left.write(request(left.id(1, at), vec![put("l", "v")]));
+        }
+        assert_eq!(left.store.state().dedup.results, 8, "the released results are gone");
+        crate::apply_histories::check_shares(&left.store.raw());
+    }
+}
+
+#[test]
 fn merge_combines_both_states() {
     let (mut left, mut right) = neighbours();
     // The right group's clock is ahead, and its version ceiling further still.

@@ -2,6 +2,7 @@
 
 mod apply_command;
 mod apply_dedup;
+mod apply_shares;
 mod apply_histories;
 mod apply_generator;
 mod apply_golden;

@@ -108,6 +108,8 @@ problems! {
         "Keys stay locked by batches whose outcome their shard cannot learn."
     KeysContended "keys_contended" Warning 10
         "Transactions or batches keep conflicting on one entity."
+    ResultsUnreleased "results_unreleased" Warning 5
+        "A shard refuses writes of clients that do not release the results of earlier ones."
     CapacityLow "capacity_low" Warning 30
         "The cluster lacks the disk space or processors to do without one node."
     ZoneToleranceLost "zone_tolerance_lost" Warning 30
@@ -193,15 +195,21 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, data to delete, or a backup or grants to
-    /// create, which says nothing against a restart.
+    /// Returns whether an application has work waiting, data to delete, results to release, or a
+    /// backup or grants to create, which says nothing against a restart.
     pub fn is_backlog(self) -> bool {
         use Problem::{
-            GrantsIgnored, QueueLate, QuotaExceeded, RingWithoutBackup, SubscriptionStalled,
+            GrantsIgnored, QueueLate, QuotaExceeded, ResultsUnreleased, RingWithoutBackup,
+            SubscriptionStalled,
         };
         matches!(
             self,
-            QueueLate | SubscriptionStalled | QuotaExceeded | RingWithoutBackup | GrantsIgnored
+            QueueLate
+                | SubscriptionStalled
+                | QuotaExceeded
+                | RingWithoutBackup
+                | GrantsIgnored
+                | ResultsUnreleased
         )
     }
 

@@ -105,6 +105,11 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::Overloaded => {
             "send fewer requests at a time, or add a node; coracle top shows the load".to_owned()
         }
+        Problem::ResultsUnreleased => {
+            "let the program that writes there keep one client, and raise lowest_unanswered in its \
+             request ids; coracle usage lists the callers"
+                .to_owned()
+        }
         Problem::HotKey => {
             "find the key with coracle top keys, then spread its load over several keys".to_owned()
         }

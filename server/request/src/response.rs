@@ -145,7 +145,8 @@ pub(crate) fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Ser
                 .with(metadata::SERVER_TIME_MS, now_ms)
         }
         apply::Outcome::Overloaded { retry_after_ms } => {
-            let message = "the shard's table of recent request ids is full";
+            let message = "the shard's table of recent request ids is full, or has no more room for \
+                           this client until it releases results";
             Fault::new(Reason::Overloaded, message)
                 .with(metadata::SHARD, shard)
                 .with_retry_after(Duration::from_millis(retry_after_ms))

@@ -148,6 +148,7 @@ impl Operator for NodeContext {
                 let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
                 let waits = member.as_ref().map(|it| it.host.space_waits()).unwrap_or_default();
                 let own = own.chain(space_warning(&waits));
+                let own = own.chain(self.results_warning());
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },

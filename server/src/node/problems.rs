@@ -6,8 +6,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::limits::CLOCK_BOUND;
-use coracle_proto::shard_map::{DEFAULT_RING_ID, Node, NodeState, Ring, ShardId, ShardMap};
+use coracle_proto::shard_map::{
+    DEFAULT_RING_ID, KeyspaceId, Node, NodeState, Ring, ShardId, ShardMap,
+};
 use coracle_proto::v1::NodeProblem;
+use coracle_raft::apply::dedup::{AGE_MS_MIN, RefusedClient};
 use coracle_raft::host::StalledApply;
 use coracle_raft::space_wait::SpaceWait;
 use coracle_raft::types::NodeId;
@@ -238,6 +241,32 @@ pub(super) fn space_warning(waits: &[SpaceWait]) -> Option<NodeProblem> {
     })
 }
 
+/// Returns one warning about the shards that have lately had no room for a write's result. It names
+/// the refused client with the most results.
+fn results_warning(
+    map: &ShardMap,
+    mut refusals: Vec<(ShardId, RefusedClient)>,
+    now_ms: u64,
+) -> Option<NodeProblem> {
+    refusals.retain(|(_, refused)| now_ms < refused.at_ms + AGE_MS_MIN);
+    let (ShardId(shard), RefusedClient { client, keyspace, results, .. }) =
+        *refusals.iter().max_by_key(|(_, refused)| refused.results)?;
+    let keyspace = map.keyspace_by_id(KeyspaceId(keyspace)).map_or("unknown", |it| &it.name);
+    let cause = match results {
+        0 => "other clients' results fill its table".to_owned(),
+        _ => format!("that client has not released {results} results"),
+    };
+    Some(NodeProblem {
+        name: Problem::ResultsUnreleased.name().to_owned(),
+        detail: format!(
+            "s{shard} refuses writes of client {client} to the keyspace {keyspace}, because {cause}"
+        ),
+        next: format!("coracle doctor --explain {}", Problem::ResultsUnreleased),
+        shards: refusals.iter().map(|(shard, _)| shard.0).collect(),
+        ..Default::default()
+    })
+}
+
 /// Returns this node and all members with replicas. Other nodes may be long dead without being
 /// declared gone, and shards list a gone node until its replicas are replaced. With several
 /// rings, only the voters of its own count.
@@ -267,6 +296,14 @@ fn has_no_spare(map: &ShardMap, local: NodeId, is_reachable: impl Fn(NodeId) -> 
 }
 
 impl NodeContext {
+    /// Returns the warning `results_unreleased` for the shards that this node leads.
+    pub(super) fn results_warning(&self) -> Option<NodeProblem> {
+        let (member, map) = (self.member()?, self.map.current()?);
+        let led = member.host.groups().into_iter().filter(|group| group.leads());
+        let refusals = led.filter_map(|group| Some((group.shard(), group.refused_client()?)));
+        results_warning(&map, refusals.collect(), member.router.now_ms())
+    }
+
     /// Lists this node's problems, from local state only.
     pub(crate) fn problems(&self) -> Vec<NodeProblem> {
         problems(&self.diagnostics())

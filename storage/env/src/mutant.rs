@@ -297,6 +297,8 @@ mutants! {
     InlinesForeignDelta = "inlines-foreign-delta",
     /// A node outside a ring records its keys in the audit log.
     AuditsForeignKey = "audits-foreign-key",
+    /// A shard drops only a few results each time that their client's watermark rises.
+    KeepsReleasedResults = "keeps-released-results",
     /// A recovery takes the shards of all rings for rivals of those that it rebuilds.
     RecoversAcrossRings = "recovers-across-rings",
     /// The planner places a ring's replicas by the layout of `default`.

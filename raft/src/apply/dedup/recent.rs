@@ -10,10 +10,12 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-/// Advance of a client watermark that triggers deleting the results below it. Amortizes one seek
-/// over this many writes of a client that leaves no gaps between its sequence numbers.
+use super::shares::{RefusedClient, Share};
+
+/// Advance of a client watermark that triggers deleting the results below it, until the table is
+/// shared.
 pub(super) const DROP_STEP: u64 = 64;
-/// Cached clients, sized for a group's concurrent writers: 800 KB. Beyond it clients are evicted
+/// Cached clients, sized for a group's concurrent writers: 900 KB. Beyond it clients are evicted
 /// round-robin, and their next write reads the store.
 const CLIENTS_MAX: usize = 4_096;
 /// Cached results of all clients: 400 KB, up to four times that with spare capacity. Beyond it the
@@ -39,6 +41,8 @@ pub(super) struct ClientWatermark {
     /// End of the minute of the newest creation time. This is the record's key in the age index,
     /// and evicting the record raises the eviction watermark to it.
     pub(super) newest_ms: u64,
+    /// Empty until the table is shared.
+    pub(super) share: Share,
 }
 
 /// A group's dedup cache.
@@ -56,6 +60,8 @@ struct Clients {
     /// Clients evicted with many results, each with the number that it must release before they are
     /// reloaded.
     deferred: BTreeMap<u64, usize>,
+    /// See [`super::Dedup::refused`].
+    refused: Option<RefusedClient>,
 }
 
 #[derive(Debug)]
@@ -93,6 +99,15 @@ impl Eq for DedupCache {}
 impl DedupCache {
     pub(super) fn take(&self) -> DedupCache {
         DedupCache(Mutex::new(std::mem::take(&mut *self.0.lock())))
+    }
+
+    pub(super) fn refused(&self) -> Option<RefusedClient> {
+        self.0.lock().refused
+    }
+
+    pub(super) fn note_refused(&mut self, refused: RefusedClient) {
+        let noted = &mut self.0.get_mut().refused;
+        *noted = noted.filter(|earlier| earlier.outweighs(&refused)).or(Some(refused));
     }
 
     pub(super) fn watermark(&mut self, client: u64) -> Option<ClientWatermark> {
@@ -278,7 +293,8 @@ mod tests {
     use super::*;
 
     fn watermark(lowest_unanswered: u64) -> ClientWatermark {
-        ClientWatermark { lowest_unanswered, dropped_below: lowest_unanswered, newest_ms: 1 }
+        let share = Share::default();
+        ClientWatermark { lowest_unanswered, dropped_below: lowest_unanswered, newest_ms: 1, share }
     }
 
     fn results(sequences: Range<u64>) -> Vec<ResultInfo> {

@@ -26,6 +26,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::AddressUnreachable, "the tests of the transport provoke its evidence"),
     (Problem::RoundFailing, "a round fails by itself only through a defect"),
     (Problem::KeysLocked, "it needs a quorum that is lost between two steps of a batch"),
+    (Problem::ResultsUnreleased, "the simulation provokes it, with 100,000 writes"),
     (Problem::ReplicasDiffer, "the simulation provokes it, by editing a store"),
     (Problem::WaitingForSpace, "the simulation provokes it, with a node that returns"),
     (Problem::ZoneToleranceLost, "it follows the remedy of the case disk-full"),
