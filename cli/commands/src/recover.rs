@@ -12,6 +12,7 @@ mod phases;
 
 use std::collections::BTreeSet;
 
+use coracle_client::Admin;
 use coracle_proto::rings;
 use coracle_proto::v1::{self, RecoveryPhase};
 
@@ -71,22 +72,46 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     prompt::confirm_cluster(&target, &view.cluster_id, &what, confirmed, output).await?;
 
     // The prompt may have waited for long, and a lost node may have returned meanwhile.
-    let survey = Survey::take(&admin, &target, &lost, global).await?;
+    let retake = async || Survey::take(&admin, &target, &lost, global).await;
+    let survey = retake().await?;
     let plan = choose(&survey, ring, &lost, id)?;
     if !choose::is_same_loss(&shown, &plan) {
         let what = "nothing was done: the cluster has changed since the plan was shown";
         return Err(Failure::new(Exit::Precondition, what).next("run the same command again"));
     }
-    for phase in phases::ALL {
-        output.note(phases::describe(phase));
-        phases::complete(&admin, &survey, &plan, phase, output).await?;
-    }
+    let plan = carry_out(&admin, &survey, plan, retake, &lost, output).await?;
     let mut view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
     if view.may_lose_keys() {
         urls.extend(recorded_backups(&admin, &name).await);
         view.comparison = Comparison::read(&view.kept, urls, &args, global).await;
     }
     output.item("Recovery", &view, || view.outcome())
+}
+
+/// Takes the nodes through all phases. Returns the final plan, which has other survivors if a group
+/// took writes without one of the first until it was stopped.
+async fn carry_out(
+    admin: &Admin,
+    survey: &Survey,
+    mut plan: v1::RecoveryPlan,
+    retake: impl AsyncFn() -> Result<Survey, Failure>,
+    lost: &BTreeSet<u64>,
+    output: &Output,
+) -> Result<v1::RecoveryPlan, Failure> {
+    for phase in phases::ALL {
+        output.note(phases::describe(phase));
+        let mut in_turn = choose::stopped_in_turn(survey, &plan);
+        in_turn.retain(|_| phase == RecoveryPhase::ShutOut);
+        for node in &in_turn {
+            phases::complete_on(admin, survey, |it| it == *node, &plan, phase, output).await?;
+        }
+        phases::complete(admin, survey, &plan, phase, output).await?;
+        if !in_turn.is_empty() {
+            plan = choose(&retake().await?, plan.ring, lost, crate::world::random_id().max(1))?;
+            phases::complete(admin, survey, &plan, phase, output).await?;
+        }
+    }
+    Ok(plan)
 }
 
 /// Formats nodes as `--lost` takes them.

@@ -218,6 +218,13 @@ impl Plan {
         for node in map.nodes.iter_mut().filter(|node| self.proto.lost.contains(&node.id)) {
             node.set_state(NodeState::Gone);
         }
+        // A node that was declared gone may have returned, and now holds the only copy of a shard.
+        let has_survivor = |id| self.groups.iter().any(|group| group.survivor.node == id);
+        for node in
+            map.nodes.iter_mut().filter(|it| it.state() == NodeState::Gone && has_survivor(it.id))
+        {
+            node.set_state(NodeState::Active);
+        }
         self.record_losses(map);
         map.epoch = map.epoch.max(self.first_epoch());
         self.raise_ids(records);

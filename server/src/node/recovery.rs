@@ -130,8 +130,8 @@ impl NodeRecovery {
             if survey.reshaping || is_ahead_of_map(&group, map) {
                 return refuse(format!(
                     "has a replica of shard {shard}, which keeps its majority, in an unfinished \
-                     split or merge: wait for that to end. If the meta group has no majority, \
-                     stop a node of that shard and add it to --lost"
+                     split or merge: repeat `coracle recover` when that has ended, or, if the \
+                     meta group has no majority, when the shard's replicas have caught up"
                 ));
             }
             // It would not be stopped, and so could not be copied.

@@ -26,9 +26,9 @@ pub(super) fn choose_ring(map: &v1::ShardMap, name: Option<&str>) -> Result<u64,
     rings::find(map, name.unwrap_or_default()).map_err(Failure::usage)
 }
 
-/// Returns the newest unfinished plan of any node, unless a further node is lost. Otherwise it
-/// makes one with this `id`, which has no survivors if the meta group and every shard of `ring`
-/// keep their majority.
+/// Returns the newest unfinished plan of any node, unless a further node is lost or the plan is
+/// [outdated](is_outdated). Otherwise it makes one with this `id`, which has no survivors if the
+/// meta group and every shard of `ring` keep their majority.
 pub(super) fn choose(
     survey: &Survey,
     ring: u64,
@@ -48,7 +48,7 @@ pub(super) fn choose(
             return Err(refusal(&why)
                 .next(format!("finish it first: coracle recover{flag} --lost {named}")));
         }
-        if listed.iter().all(|node| plan.lost.contains(node)) {
+        if listed.iter().all(|node| plan.lost.contains(node)) && !is_outdated(survey, plan) {
             return Ok(plan.clone());
         }
     }
@@ -168,7 +168,7 @@ fn survivors(
             let is_listed = shard.replicas.iter().any(|listed| listed.id == it.replica);
             unfinished.is_some() && it.voter_nodes.len() == 1 && !is_listed
         };
-        let is_orphaned = |it| is_meta_lost && is_reshaping(shard, it) && needs_all(survey, it);
+        let is_orphaned = |it| is_meta_lost && is_reshaping(shard, it);
         if newest.is_some_and(|it| it.keeps_majority && !is_unrecorded(it) && !is_orphaned(it)) {
             continue;
         }
@@ -294,11 +294,44 @@ fn is_reshaping(shard: &v1::Shard, replica: &v1::SurveyedReplica) -> bool {
     replica.reshaping || (replica.epoch > shard.epoch && replica.end != shard.end)
 }
 
-/// Returns whether a group commits nothing without each of its remaining voters. Its newest voter
-/// then keeps every acknowledged write, although the group serves until it is stopped.
-fn needs_all(survey: &Survey, replica: &v1::SurveyedReplica) -> bool {
+/// Returns whether a data shard can commit without one of its remaining voters. Any of them may then
+/// miss acknowledged writes, until all are stopped.
+fn has_spare_voter(survey: &Survey, replica: &v1::SurveyedReplica) -> bool {
     let remaining = replica.voter_nodes.iter().filter(|node| survey.nodes.contains_key(*node));
-    remaining.count() == replica.voter_nodes.len() / 2 + 1
+    replica.shard != 0 && remaining.count() > replica.voter_nodes.len() / 2 + 1
+}
+
+/// Lists the nodes of the groups with a spare voter that a plan rebuilds. They must be shut out one
+/// after the other.
+///
+/// A node describes its replicas just before it stops them, and may take writes in between. But a
+/// write needs two voters, and the one that stops later has it by the time of its description.
+pub(super) fn stopped_in_turn(survey: &Survey, plan: &v1::RecoveryPlan) -> BTreeSet<u64> {
+    let shards = || plan.map.iter().flat_map(|map| &map.shards);
+    let is_rebuilt = |replica: &v1::SurveyedReplica| {
+        shards().any(|it| it.id != 0 && overlaps(it, replica) && rebuilds_part_of(plan, it))
+    };
+    let mut all = candidates(survey);
+    all.retain(|(_, it)| has_spare_voter(survey, it) && is_rebuilt(it));
+    all.into_iter().map(|(node, _)| node).collect()
+}
+
+/// Returns whether a plan has stopped a group with a spare voter, and another replica than its
+/// survivor has turned out to be the newest. Stopped replicas do not change, so a plan that passes
+/// once all are stopped passes for good.
+fn is_outdated(survey: &Survey, plan: &v1::RecoveryPlan) -> bool {
+    let mut stopped = candidates(survey);
+    stopped.retain(|(_, it)| !it.keeps_majority);
+    let is_behind = |survivor: &v1::Survivor| {
+        let shard = plan.map.as_ref()?.shards.iter().find(|it| it.id == survivor.shard)?;
+        let (_, own) = stopped.iter().find(|(_, it)| it.replica == survivor.replica)?;
+        let is_newer = |(_, it): &Candidate| {
+            it.shard != own.shard || (it.last_term, it.last_index) > (own.last_term, own.last_index)
+        };
+        let holders = holders(shard, (survivor.start, survivor.end), &stopped);
+        Some(has_spare_voter(survey, own) && holders.iter().any(is_newer))
+    };
+    plan.survivors.iter().any(|survivor| is_behind(survivor) == Some(true))
 }
 
 /// Cuts a shard's arc wherever a replica's arc ends, or would after a split in its log. A cut that

@@ -49,9 +49,22 @@ pub(super) async fn complete(
     phase: RecoveryPhase,
     output: &Output,
 ) -> Result<(), Failure> {
+    complete_on(admin, survey, |_| true, plan, phase, output).await
+}
+
+/// Like [`complete`], for some of the nodes.
+pub(super) async fn complete_on(
+    admin: &Admin,
+    survey: &Survey,
+    is_meant: impl Fn(u64) -> bool,
+    plan: &v1::RecoveryPlan,
+    phase: RecoveryPhase,
+    output: &Output,
+) -> Result<(), Failure> {
     let request = v1::AdvanceRecoveryRequest { plan: Some(plan.clone()), phase: phase.into() };
     let mut pending: Vec<(u64, &str)> =
         survey.nodes.iter().map(|(id, node)| (*id, node.address.as_str())).collect();
+    pending.retain(|(node, _)| is_meant(*node));
     let (mut progress, mut failing_since) = (output.progress(), None);
     loop {
         let calls = pending.iter().map(|(_, address)| admin.advance_recovery(address, &request));

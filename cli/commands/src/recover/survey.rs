@@ -29,7 +29,7 @@ pub(super) struct Survey {
     pub(super) differing: BTreeSet<u64>,
 }
 
-/// A node that is neither lost, gone nor decommissioned.
+/// A member that is not lost, or a gone node that has returned with its replicas.
 #[derive(Debug)]
 pub(super) struct Remaining {
     /// The address at which it answered.
@@ -73,7 +73,11 @@ impl Survey {
                 }
             }
             let nodes = answers.map.iter().flat_map(|map| &map.nodes);
-            let wanted = nodes.filter(|node| is_member(node) || lost.contains(&node.id));
+            let wanted = nodes.filter(|node| {
+                is_member(node)
+                    || lost.contains(&node.id)
+                    || answers.map.as_ref().is_some_and(|map| may_hold_data(map, node))
+            });
             found = wanted.map(|node| node.address.clone()).collect();
         }
         let Some(map) = answers.map.take() else { return Err(answers.no_cluster(target)) };
@@ -148,7 +152,8 @@ impl Answers {
             ));
         }
         let (mut nodes, mut silent) = (BTreeMap::new(), Vec::new());
-        for node in map.nodes.iter().filter(|node| is_member(node) && !lost.contains(&node.id)) {
+        let may_remain = |node: &&v1::Node| is_member(node) || may_hold_data(&map, node);
+        for node in map.nodes.iter().filter(may_remain).filter(|node| !lost.contains(&node.id)) {
             // A seed may be a load balancer, which would lead later calls to another node. It is
             // the only way to a node whose address has changed since the map was written.
             let own = self.reports.iter().filter(|(_, report)| report.node == node.id);
@@ -157,7 +162,8 @@ impl Answers {
                     let (address, report) = (address.clone(), report.clone());
                     nodes.insert(node.id, Remaining { address, report });
                 }
-                None => silent.push(node),
+                None if is_member(node) => silent.push(node),
+                None => {}
             }
         }
         match silent.first() {
@@ -224,6 +230,13 @@ pub(super) fn silent_rings(map: &v1::ShardMap, silent: &BTreeSet<u64>) -> Vec<St
 
 fn is_member(node: &v1::Node) -> bool {
     !matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned)
+}
+
+/// Returns whether a node still has replicas, and no recovery has shut it out. Even one that was
+/// declared gone may then return with the newest copy.
+fn may_hold_data(map: &v1::ShardMap, node: &v1::Node) -> bool {
+    map.shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node == node.id)
+        && map.losses.as_ref().is_none_or(|losses| !losses.nodes.contains(&node.id))
 }
 
 /// Returns a failure if the error is from a node that runs.

@@ -157,12 +157,17 @@ fn a_node_of_another_cluster_is_no_answer() {
 }
 
 #[test]
-fn a_gone_node_with_voters_must_be_named() {
+fn a_gone_node_with_voters_must_answer_or_be_named() {
     let mut map = v1::ShardMap { epoch: 6, ..map() };
     map.nodes[2].state = v1::NodeState::Gone.into();
     let role = v1::ReplicaRole::Voter.into();
     map.shards[1].replicas.push(v1::Replica { node: 3, role, ..Default::default() });
     let mut reports = reports();
+    reports[0].map = Some(map.clone());
+    assert_refused(reports[..2].to_vec(), "pass --lost n3,n4,n5");
+    reports[2] = report(3, &[(2, 1, 10, false)]);
+    assert_eq!(chosen(reports.clone()), [(2, 3)], "it has returned with the newest log");
+    map.losses = Some(v1::Losses { nodes: vec![3], ..Default::default() });
     reports[0].map = Some(map);
     assert_refused(reports, "pass --lost n3,n4,n5");
 }
@@ -198,9 +203,9 @@ fn each_half_of_an_unfinished_split_takes_its_newest_replica() {
 }
 
 #[test]
-fn a_reshaping_shard_with_a_bare_majority_is_rebuilt_together_with_the_meta_group() {
+fn a_reshaping_shard_is_rebuilt_together_with_the_meta_group() {
     for (has_meta, voters, rebuilt) in
-        [(false, [1, 2, 4], true), (true, [1, 2, 4], false), (false, [1, 2, 3], false)]
+        [(false, [1, 2, 4], true), (true, [1, 2, 4], false), (false, [1, 2, 3], true)]
     {
         let mut reports = reports();
         reports[0].replicas[0].keeps_majority = has_meta;
@@ -208,6 +213,31 @@ fn a_reshaping_shard_with_a_bare_majority_is_rebuilt_together_with_the_meta_grou
         (replica.reshaping, replica.voter_nodes) = (true, voters.to_vec());
         assert_eq!(chosen(reports).contains(&(1, 1)), rebuilt, "{has_meta}, {voters:?}");
     }
+}
+
+#[test]
+fn the_survivor_of_a_group_with_a_spare_voter_is_chosen_again_once_all_are_stopped() {
+    let answers = |indexes: [u64; 3], unfinished: Option<&v1::RecoveryPlan>| {
+        let mut reports = reports();
+        reports[0].replicas[0].keeps_majority = false;
+        reports[0].replicas.remove(1);
+        for (own, index) in reports.iter_mut().zip(indexes) {
+            let mut replica =
+                report(own.node, &[(1, 1, index, unfinished.is_none())]).replicas.remove(0);
+            (replica.reshaping, replica.voter_nodes) = (true, vec![1, 2, 3]);
+            own.replicas.push(replica);
+            own.unfinished = unfinished.cloned();
+        }
+        reports
+    };
+    let first = plan(answers([9, 8, 8], None)).unwrap();
+    assert_eq!(first.survivors[1].node, 1);
+    let serving = survey(answers([9, 8, 8], None)).unwrap();
+    assert_eq!(choose::stopped_in_turn(&serving, &first), [1, 2, 3].into());
+    assert_eq!(plan(answers([12, 12, 11], Some(&first))).unwrap(), first);
+    let second = plan(answers([10, 12, 11], Some(&first))).unwrap();
+    assert_eq!((second.generation, second.survivors[1].node), (1, 2));
+    assert_eq!(plan(answers([10, 12, 11], Some(&second))).unwrap(), second);
 }
 
 #[test]
