@@ -15,7 +15,7 @@ from check_chart import CLIENT
 from host import expect, say
 from kubernetes import Kubernetes, Subject, poll
 
-VALUES = ("insecure=true", "autoscaling.enabled=true", "antiAffinity=soft", "rolloutGuard=true")
+VALUES = ("insecure=true", "autoscaling.enabled=true", "antiAffinity=soft")
 # Six nodes share one machine.
 SMALL = (
     "config.storage.memory_budget=128MiB",
