@@ -41,4 +41,5 @@ pub use remedy::COMMAND_EXAMPLES;
 pub use ring_view::fellow_nodes;
 pub use snapshot::Snapshot;
 pub use text::{shards_with_verb, span};
+pub use view::is_in_contact;
 pub use zones::zone_warning;

@@ -310,7 +310,7 @@ impl<'a> View<'a> {
 }
 
 /// Returns whether the reporting node has a working connection to `peer`.
-pub(super) fn is_in_contact(peer: &v1::PeerStatus) -> bool {
+pub fn is_in_contact(peer: &v1::PeerStatus) -> bool {
     peer.connected && peer.silent_ms <= CONTACT_MS
 }
 

@@ -6,7 +6,7 @@ use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Client, ClusterMap, NodeId, ShardId};
 use coracle_proto::{rings, v1};
-use coracle_server_diagnosis::{ClaimAdvice, Problem, Snapshot};
+use coracle_server_diagnosis::{ClaimAdvice, Problem, Snapshot, is_in_contact};
 
 use super::client;
 use crate::args::Global;
@@ -83,6 +83,17 @@ impl ClusterState {
         let shards = self.map.shards.iter();
         let led = shards.map(|shard| (shard.id, leader(shard, &self.nodes)));
         led.filter_map(|(shard, leader)| leader.map(|leader| (shard, leader))).collect()
+    }
+
+    /// Returns the most voters of a shard that respond, and that one of them is in contact with.
+    pub fn live_voters(&self, shard: &Shard) -> usize {
+        let responding = || voters(shard).filter(|node| self.nodes.contains_key(node));
+        let has_lost = |node: NodeId, other: NodeId| {
+            let mut peers = self.snapshot.nodes.get(&node.0).into_iter().flat_map(|it| &it.peers);
+            node != other && peers.any(|peer| peer.node == other.0 && !is_in_contact(peer))
+        };
+        let reached = |node| responding().filter(|other| !has_lost(node, *other)).count();
+        responding().map(reached).max().unwrap_or(0)
     }
 
     /// Returns a shard's members as its leader sees them; none without a leader.

@@ -121,6 +121,8 @@ fn has_left(cluster: &ClusterState, node: NodeId) -> bool {
 
 fn views(cluster: &ClusterState) -> Vec<NodeView> {
     let is_member = |peer: &&PeerStatus| !has_left(cluster, peer.node);
+    // An isolated node claims the shards that it has lost.
+    let leaders = cluster.leaders();
     let view = |node: &coracle_client::topology::Node| {
         let status = cluster.nodes.get(&node.id);
         let state = match status {
@@ -142,7 +144,7 @@ fn views(cluster: &ClusterState) -> Vec<NodeView> {
             version: node.version.clone(),
             weight: f64::from(node.weight) / 1_000.0,
             answer: status.map(|status| NodeStats {
-                leaders: status.groups.iter().filter(|group| group.role == "leader").count(),
+                leaders: leaders.values().filter(|leader| **leader == node.id).count(),
                 replicas: status.groups.len(),
                 state_bytes: status.groups.iter().map(|group| group.state_bytes).sum(),
                 log_bytes: status.log_bytes,

@@ -37,7 +37,7 @@ struct ShardView {
     leaving: Vec<u64>,
     /// Whether the leader reports a joint configuration.
     joint: bool,
-    /// Number of reachable voters.
+    /// Number of voters that answer, and are in contact with each other.
     live: usize,
     state_bytes: u64,
     /// Keys read per second, summed over all replicas.
@@ -370,7 +370,6 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             (applied.clone().min().unwrap_or(0), applied.max().unwrap_or(0));
         let lags = cluster.members(shard).iter().map(|it| Some(cluster_state::lag(it)?.0));
         let lags: Option<Vec<u64>> = lags.collect();
-        let is_live = |node: &&u64| cluster.nodes.contains_key(&NodeId(**node));
         ShardView {
             id: shard.id.0,
             ring: cluster.ring_label(shard.id),
@@ -379,7 +378,7 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             epoch: shard.epoch,
             leader: cluster_state::leader(shard, &cluster.nodes).map(|node| node.0),
             term: groups.iter().map(|group| group.term).max().unwrap_or(shard.leader_term),
-            live: voters.iter().filter(is_live).count(),
+            live: cluster.live_voters(shard),
             voters,
             learners,
             joining,
@@ -437,6 +436,20 @@ mod tests {
             leader.groups[0].members = vec![v1::MemberStatus::default(), down];
             assert_eq!(views(&cluster)[0].lag_entries, expected);
         }
+    }
+
+    #[test]
+    fn a_voter_that_answers_but_is_cut_off_is_not_live() {
+        let mut cluster = cluster(&[1, 2, 3]);
+        assert_eq!(views(&cluster)[0].live, 3);
+        for (node, status) in &mut cluster.snapshot.nodes {
+            let peer = |other: u64| {
+                let silent_ms = if *node == 3 || other == 3 { 20_000 } else { 0 };
+                v1::PeerStatus { node: other, connected: true, silent_ms, ..Default::default() }
+            };
+            status.peers = (1..=3).filter(|other| other != node).map(peer).collect();
+        }
+        assert_eq!(views(&cluster)[0].live, 2);
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_client::NodeId;
 use coracle_client::admin::{HotKey, SlowRequest, SlowStage};
-use coracle_proto::v1;
 use coracle_server_base::activity::{READ_METHODS, WRITE_METHODS};
 use serde::Serialize;
 
@@ -56,6 +55,7 @@ pub(super) const NODES: &[Column<NodeView>] = &[
 
 /// Returns the nodes by id.
 pub(super) fn nodes(before: &Reading, now: &Reading) -> Vec<NodeView> {
+    let shards = shards(before, now);
     let view = |(id, node): (&NodeId, &NodeReading)| {
         let interval = Interval::new(before.activity(*id), now.activity(*id));
         let interval = interval.as_ref();
@@ -76,14 +76,10 @@ pub(super) fn nodes(before: &Reading, now: &Reading) -> Vec<NodeView> {
             memory_bytes: vitals.map(|vitals| vitals.memory_bytes),
             disk_free_bytes: status.map(|status| status.disk_free_bytes),
             disk_total_bytes: status.map(|status| status.disk_total_bytes),
-            leaders: status.map(|status| led(status).count()),
+            leaders: status.map(|_| shards.iter().filter(|it| it.leader == Some(id.0)).count()),
         }
     };
     now.nodes.iter().map(view).collect()
-}
-
-fn led(status: &v1::NodeStatusResponse) -> impl Iterator<Item = &v1::GroupStatus> {
-    status.groups.iter().filter(|group| group.role == "leader")
 }
 
 /// A shard, with the load of all its replicas.
@@ -331,6 +327,8 @@ fn percent(part: Option<u64>, whole: Option<u64>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::v1;
+
     use coracle_client::admin::NodeActivity;
 
     use super::super::reading::Absence;
