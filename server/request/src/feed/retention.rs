@@ -175,7 +175,9 @@ impl Retention {
 
     fn unheld_in(&self, map: &ShardMap, rounds: &Rounds) -> Vec<String> {
         let report = rounds.report.lock();
-        if report.failed_rounds >= FAILED_ROUNDS_MIN {
+        // The first subscription creates that keyspace, so without it none can lose changes.
+        let may_have_any = map.ring(rounds.ring).subscriptions().is_some();
+        if may_have_any && report.failed_rounds >= FAILED_ROUNDS_MIN {
             let of_ring = of_ring(map, rounds.ring);
             return vec![format!("nodes cannot read the subscriptions{of_ring}: {}", report.error)];
         }
