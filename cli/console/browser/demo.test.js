@@ -109,10 +109,18 @@ test("the figures are those of the commands", async () => {
   });
 });
 
-test("a killed leader loses no write", async () => {
+test("a killed leader loses no write, and a second click kills no other", async () => {
   await visit(page, "overview");
-  await press("Kill the busiest leader");
+  const kill = page.getByRole("button", { name: "Kill the busiest leader" });
+  await kill.dblclick({ delay: 100 });
   const node = Number((await verdict("killed"))?.[1]);
+  assert.equal(await kill.getAttribute("aria-disabled"), "true");
+  // Another tab may not have seen the first death yet.
+  const status = await page.evaluate(async () => {
+    const headers = { authorization: `Bearer ${localStorage.getItem("coracle-secret")}` };
+    return (await fetch("api/demo/kill", { method: "POST", headers })).status;
+  });
+  assert.equal(status, 400);
   await shows(page, ".top", /2 of 3 nodes answer/);
   await shows(page, ".findings", new RegExp(`Node down n${node}`));
   await visit(page, "nodes");
@@ -124,10 +132,25 @@ test("a killed leader loses no write", async () => {
   await restore(node);
 });
 
-test("neither does an isolated node", async () => {
+test("an isolated node loses no write, and counts as neither voter nor leader", async () => {
   await press("Isolate n2");
   await verdict("isolated");
+  await visit(page, "shards");
+  await shows(page, "tbody td.state", /^(2 of 3 live ?){7}$/);
+  await visit(page, "nodes");
+  await shows(page, ".node", /n2 Cut off \S+ · \S+ · up [^L]* Leaders 0 of 7/);
+  await visit(page, "shards?shard=1");
+  await shows(page, "aside", /n2 voter Cut off/);
+  await shows(page, ".top", /Node down: n2/);
+  await visit(page, "overview");
+  // By then the node has twice failed to read the subscriptions, of which there is none.
+  await shows(page, ".findings", /last heard ([2-5]\d s|\d+ m)/);
   await restore(2);
+  await until("the node's return", async () => {
+    const text = await page.locator(".overview").innerText();
+    assert.doesNotMatch(text, /Subscription not held/);
+    return !/Node down\s+n2/.test(text);
+  });
 });
 
 test("without a quorum the page draws, and old answers show their age", async () => {
@@ -145,7 +168,9 @@ test("without a quorum the page draws, and old answers show their age", async ()
   await shows(page, "tbody", /meta No quorum/);
   assert.doesNotMatch(await page.locator("tbody").innerText(), /\b0 B\b/, "unknown is not zero");
   await visit(page, "overview");
-  await shows(page, ".findings", /Critical/);
+  await shows(page, ".top .badge.critical", /^Quorum lost$/);
+  await shows(page, ".finding.critical:first-child > details > summary", /^Quorum lost Cause: /);
+  await shows(page, ".verdict.critical", /^Writes have stopped on 6 shards/);
   await press("Restore n1");
   await restore(3);
   await verdict("paused");
@@ -170,7 +195,14 @@ test("keys deleted behind the load's back count as lost", async () => {
   });
 });
 
+test("a finished split names its new shard", async () => {
+  await home.run("shard split 1 --wait");
+  await visit(page, "operations");
+  await shows(page, "[aria-label='Finished operations']", /Split shard 1, with the new shard \d/);
+});
+
 test("a node can be added", async () => {
+  await visit(page, "overview");
   await press("Add a node");
   await shows(page, ".top", /4 of 4 nodes answer/);
 });

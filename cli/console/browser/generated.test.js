@@ -194,12 +194,90 @@ test("a node that answers shows its findings, on a card and on a tile", async (c
   }
 });
 
+test("no view shows a state as better than the findings do", async (context) => {
+  const server = await serve(SMALL);
+  /** @type {(problem: string, evidence: string, more?: Partial<Finding>) => Finding} */
+  const found = (problem, evidence, more) => ({
+    ...STARVED, subject: "", problem, evidence, ...more,
+  });
+  const down = found("node_down", "does not answer", { subject: "n4", shards: [1] });
+  const { Diagnosis, BackupList } = server.documents;
+  BackupList.items[0].state = "ok";
+  Diagnosis.findings = [
+    found("subscription_stalled", "subscription mailer of keyspace orders does not advance"),
+    found("dead_tasks", "queue thumbnails has dead tasks: 2"),
+    found("dead_tasks", "queue emails of ring us has dead tasks: 2"),
+    found("backup_unverified", "backup main has passed no verification for 15 d"),
+    found("operation_stuck", "operation 41 began 20 min ago"),
+    down,
+  ];
+  const page = await tab(context, server);
+  await shows(page, ".top .badge.warning", /^Node down: n4, and 5 more$/);
+  await visit(page, "feed", true);
+  await shows(page, "main", /mailer Subscription stalled orders .* search-index Late orders/);
+  await shows(page, "[aria-label=Queues]", /emails 12 .* thumbnails Dead tasks 0/);
+  await page.getByRole("link", { name: "Subscription stalled" }).click();
+  await shows(page, "#selected", /Subscription stalled/);
+  await visit(page, "backups");
+  await shows(page, "main", /main Backup unverified s3:/);
+  await visit(page, "operations");
+  await shows(page, "main", /Rebalance Running Operation stuck Operation 41/);
+  await visit(page, "nodes?node=4");
+  await shows(page, "aside header", /^Node n4 Cut off/);
+  down.consequences = [found("writes_refused", "", { severity: "critical", shards: [2] })];
+  await visit(page, "shards");
+  await shows(page, "tbody td.state", /^No writes Degraded Healthy/);
+  await shows(page, ".top .badge.critical", /^Writes refused, and 5 more$/);
+});
+
+test("dead tasks and a plan follow the cluster", async (context) => {
+  const server = await serve(SMALL);
+  const task = { id: "1", attempts: 1, createdMs: 0, body: { utf8: "cat.png" } };
+  const DeadTaskList = { items: Array(101).fill(task) };
+  Object.assign(server.documents, { DeadTaskList });
+  const page = await tab(context, server);
+  await visit(page, "feed", true);
+  await page.getByRole("button", { name: "Show the dead ones of thumbnails" }).click();
+  await shows(page, "main", /These are the first 100.* queue dead thumbnails --limit/);
+  DeadTaskList.items = [];
+  await shows(page, "main", /There is no dead task/);
+  await visit(page, "operations", true);
+  await shows(page, "main", /rebalance apply plan\.json/);
+  server.documents.ClusterStatus.mapEpoch++;
+  await shows(page, "main", /has changed since this plan(?!.*plan\.json)/);
+  await visit(page, "nodes?node=99");
+  await shows(page, "aside", /has no such node/);
+  await page.setViewportSize({ width: 360, height: 900 });
+  await visit(page, "shards");
+  await shows(page, "tbody", /meta Healthy n\d/);
+});
+
+test("the keys follow the field, outlast a reload, and turn page by page", async (context) => {
+  const server = await serve(SMALL);
+  const page = await tab(context, server);
+  await visit(page, "keys");
+  const next = page.getByRole("button", { name: "Next" });
+  assert.equal(await next.getAttribute("aria-disabled"), "true", "exactly 100 keys are one page");
+  server.documents.EntryList.items.push({ key: { utf8: "z" }, version: "1" });
+  await page.getByLabel("Prefix").fill("or");
+  const watched = page.waitForRequest(/watch\?.*prefix=6f72/);
+  await page.getByRole("button", { name: "Watch" }).click();
+  await watched;
+  await page.reload();
+  await shows(page, ".key-list", /order\/1099$/);
+  assert.equal(await page.getByLabel("Prefix").inputValue(), "or");
+  const turned = page.waitForRequest(/EntryList\?.*start=7a$/);
+  await next.evaluate((/** @type {HTMLElement} */ it) => (it.click(), it.click()));
+  await turned;
+  await shows(page, ".keys", /Page 2/);
+});
+
 test("the commands in findings and in a backup's warnings are code", async (context) => {
   const server = await serve(SMALL);
   const advice =
     "remove what coracle backup status shows; see `coracle node ls` and coracle top keys, " +
     "or /opt/coracle first. Run coracle recover --lost n1,n2 --dry-run. " +
-    "See coracle operation watch 7, then <b>wait</b>";
+    "Run coracle queue retry mail --all; see coracle operation watch 7, then <b>wait</b>";
   server.documents.Diagnosis.findings = [{ ...STARVED, advice }];
   server.documents.BackupList.items[0].pruneError = "if it was removed: coracle backup now main";
   const page = await tab(context, server);
@@ -209,6 +287,7 @@ test("the commands in findings and in a backup's warnings are code", async (cont
     "coracle node ls",
     "coracle top keys",
     "coracle recover --lost n1,n2 --dry-run",
+    "coracle queue retry mail --all",
     "coracle operation watch 7",
   ]);
   await visit(page, "backups");

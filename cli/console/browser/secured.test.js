@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 
 import { Home } from "./program.js";
-import { launch, open, shows, visit } from "./tab.js";
+import { launch, open, shows, VIEWS, visit } from "./tab.js";
 
 const home = new Home();
 const browser = await launch();
@@ -30,6 +30,7 @@ before(async () => {
     /17400/,
   );
   await home.run(`init --nodes 1 --shards 2 ${as("node")}`);
+  await home.run(`subscription create idle --keyspace default --keep 1m ${as("node")}`);
   await put("plain", "hello");
   link = await home.start(`console --no-open --port 0 ${as("node")}`);
 });
@@ -119,14 +120,14 @@ test("hostile keys and values stay text", async () => {
   };
   await visit(page, "keys");
   assert.equal(
-    await value(MARKUP, /get --keyspace default --encoding hex 3c69\w+ --endpoints \S+ --cred/),
+    await value(MARKUP, /get --keyspace default '<img .*"'\\''\$\(id\)' --endpoints \S+ --cred/),
     "</pre><script>alert(2)</script>",
   );
   assert.equal(
     await value("\\u{202e}", /Value size 43 B/),
     '{\n  "id": 9007199254740993,\n  "f": 1.10,\n  "s": "a,{b"\n}',
   );
-  assert.equal(await value("\\xff", /Value size 2 B/), "0000  00 fe");
+  assert.equal(await value("\\xff", /Value size 2 B .* escape 'c\\xff'/), "0000  00 fe");
   assert.equal((await value("large", /first 64 KiB/)).length, 65_536);
   assert.equal(new URL(page.url()).hash, "#/keys", "the address holds no key");
 
@@ -138,6 +139,27 @@ test("hostile keys and values stay text", async () => {
   );
   assert.equal(await page.locator("main :is(img, script, td b)").count(), 0);
   assert.deepEqual(faults, []);
+});
+
+test("a subscription's finding shows in the feed, and to the role monitor", async () => {
+  const owner = await open(browser, link);
+  await visit(owner.page, "feed");
+  await shows(owner.page, "[aria-label=Subscriptions]", /idle Subscription (late|gap) default/);
+  await home.run("cert client watcher");
+  await home.run(`access grant monitor * --to cert:watcher ${as("node")}`);
+  const { page, faults } = await open(
+    browser,
+    await home.start(`console --no-open --port 0 ${as("watcher")}`),
+  );
+  await shows(page, ".findings", /Subscription (late|gap)/);
+  for (const view of VIEWS) {
+    await visit(page, view);
+    const text = await page.locator("main").innerText();
+    assert.equal(/Refused\s.*scan/.test(text), ["feed", "keys"].includes(view), `${view}: ${text}`);
+    assert.doesNotMatch(text, /undefined|NaN|null|\[object|hello/, view);
+  }
+  assert.deepEqual([...faults, ...owner.faults], []);
+  await Promise.all([page.close(), owner.page.close()]);
 });
 
 test("a caller that a limit refuses shows in the overview and the load", async () => {

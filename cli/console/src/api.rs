@@ -219,14 +219,15 @@ impl Api {
         Reply::document("Console", &about)
     }
 
-    /// Asks only the node that hears most, because it asks all others. Without its answer, `coracle
-    /// doctor` takes over, which asks every node.
+    /// Asks only the node that hears most, because it asks all others. `coracle doctor`, which asks
+    /// every node, takes over without its answer, or if a region may have its own side of a cut.
     async fn diagnosis(&self) -> Option<Reply> {
         let (_, address) = self.collector.answering().into_iter().next()?;
         let admin = self.collector.pinned.client.admin().diagnosis();
         let diagnosis = timeout(NODE_TIMEOUT, admin.diagnose(&address)).await.ok()?.ok()?;
         let view = DiagnosisView::of(&diagnosis, &self.global);
-        (diagnosis.shards > 0).then(|| Reply::document("Diagnosis", &view))
+        let misses_region = diagnosis.findings.iter().any(|it| it.problem == "region_down");
+        (diagnosis.shards > 0 && !misses_region).then(|| Reply::document("Diagnosis", &view))
     }
 
     fn node_status(&self, query: &str) -> Result<Reply, Failure> {
@@ -323,6 +324,10 @@ async fn act(remote: &Remote, route: &str, query: &str) -> Result<Reply, Failure
     let node = (!query.is_empty()).then(|| query.strip_prefix("node=").unwrap_or(query));
     let node = node.map(parse_node).transpose().map_err(Failure::usage)?;
     let command = match route {
+        // A second click would find another leader, and take the quorum.
+        "demo/kill" if node.is_none() && remote.has_fault() => {
+            return Err(Failure::usage("a node is broken already: restore it, or name another"));
+        }
         "demo/kill" => Command::Kill(node),
         "demo/pause" => Command::Pause(node),
         "demo/isolate" => Command::Partition(node),

@@ -77,13 +77,15 @@ impl Collector {
         members.map(|node| (node.id, node.address.clone())).collect()
     }
 
-    /// Returns the members that sent their status, those connected to most peers first.
+    /// Returns the members that sent their status, those connected to most peers first. Among
+    /// equals the controller is first, because only it knows some problems.
     pub(crate) fn answering(&self) -> Vec<(NodeId, String)> {
         let mut members = self.members();
         let answers = self.pinned.answers();
-        let peers = |id: &NodeId| -> Option<usize> {
+        let peers = |id: &NodeId| -> Option<(usize, bool)> {
             let status = status(answers.nodes.get(id)?)?;
-            Some(status.peers.iter().filter(|peer| peer.connected).count())
+            let controls = status.groups.iter().any(|it| it.shard == 0 && it.role == "leader");
+            Some((status.peers.iter().filter(|peer| peer.connected).count(), controls))
         };
         members.retain(|(id, _)| peers(id).is_some());
         members.sort_by_key(|(id, _)| std::cmp::Reverse(peers(id)));

@@ -28,7 +28,8 @@ const fn direct(
     Read { kind, words, parameters, needs_nodes: false }
 }
 
-/// Keys travel as hex, so that every key can be named and no parameter needs escaping.
+/// Keys travel as hex, so that every key can be named and no parameter needs escaping. The page
+/// shows 100 keys, letters or tasks, and one more tells it that others follow.
 pub(crate) const READS: &[Read] = &[
     of_nodes("ClusterStatus", "status", &[]),
     of_nodes("Diagnosis", "doctor", &[]),
@@ -48,15 +49,15 @@ pub(crate) const READS: &[Read] = &[
     direct("BackupList", "backup status", &[]),
     direct("Standby", "standby status", &[]),
     direct("SubscriptionList", "subscription ls", &["--keyspace"]),
-    direct("DeadLetterList", "subscription dead", &["--keyspace", "name"]),
+    direct("DeadLetterList", "subscription dead --limit=101", &["--keyspace", "name"]),
     direct("QueueList", "queue ls", &["--keyspace"]),
-    direct("DeadTaskList", "queue dead", &["--keyspace", "name"]),
+    direct("DeadTaskList", "queue dead --limit=101", &["--keyspace", "name"]),
     direct("LimitList", "limit ls", &[]),
     direct("Usage", "usage", &[]),
     direct("KeyspaceList", "keyspace ls", &[]),
     direct(
         "EntryList",
-        "scan --encoding=hex --keys-only --limit=100",
+        "scan --encoding=hex --keys-only --limit=101",
         &["--keyspace", "--prefix", "--start"],
     ),
     direct("Entry", "get --encoding=hex", &["--keyspace", "key"]),

@@ -1,27 +1,35 @@
 // Joins the lists of nodes and shards, and judges the state of each.
 
+import { ofNode, readDiagnosis, toneOf, troubles } from "./diagnosis.js";
 import { most, plural, sentence } from "./format.js";
 import { fresh, read } from "./store.js";
 
 /** @import { Tone } from "./parts.js" */
-/** @import { Lag, Node, Shard } from "./views.js" */
+/** @import { Finding, Lag, Node, Shard } from "./views.js" */
 /** @typedef {Shard & { from: number, to: number, tone: Tone, word: string }} Arc */
 /**
  * @typedef {object} Cluster
  * @property {Node[]} nodes Those that have not left.
- * @property {Set<number>} silent
+ * @property {Set<number>} silent Those that do not answer the console, or their peers.
  * @property {Arc[]} shards With the meta group.
  * @property {Arc[]} arcs Without it, in the order of their starts.
  * @property {[name: string, part: Cluster][]} rings Each ring with its nodes, if there are several.
  */
 
+/** The state of a shard that one of these problems concerns. @type {Record<string, string>} */
+const UNAVAILABLE = {
+  quorum_lost: "No quorum",
+  no_leader: "No leader",
+  writes_refused: "No writes",
+};
+
 /** @type {{ sources: unknown[], cluster?: Cluster }} */
 let latest = { sources: [] };
 
-/** Returns the cluster, which stays the same object until one of its lists changes. */
+/** Returns the cluster, which stays the same object until its lists or findings change. */
 export function readCluster() {
   const [nodes, shards] = [read("NodeList"), read("ShardList")];
-  const sources = [nodes.data, shards.data];
+  const sources = [nodes.data, shards.data, readDiagnosis().data];
   if (sources.some((it, index) => it !== latest.sources[index])) {
     const cluster = nodes.data && shards.data && join(nodes.data.items, shards.data.items);
     latest = { sources, cluster };
@@ -32,10 +40,19 @@ export function readCluster() {
 /** @param {Node[]} all @param {Shard[]} list @returns {Cluster} */
 export function join(all, list) {
   const nodes = all.filter((it) => it.state !== "gone" && it.state !== "decommissioned");
-  const silent = new Set(all.filter((it) => !it.answers).map((it) => it.id));
+  const found = troubles();
+  const down = new Set(all.filter((it) => !it.answers).map((it) => it.id));
+  const unheard = found.filter((it) => it.problem === "node_down");
+  const silent = new Set([...down, ...unheard.map((it) => Number(it.subject.slice(1)))]);
+  // A later entry replaces an earlier one.
+  const worst = new Map(
+    [...found, ...found.filter((it) => UNAVAILABLE[it.problem])].flatMap((finding) =>
+      finding.shards.map((id) => [id, finding]),
+    ),
+  );
   const shards = list.map((shard) => {
     const [from, to] = [shard.start, shard.end].map((it) => parseInt(it, 16) / 2 ** 64);
-    return { ...shard, from, to: to || 1, ...judge(shard, silent) };
+    return { ...shard, from, to: to || 1, ...judge(shard, down, worst.get(shard.id)) };
   });
   const arcs = shards.filter((it) => it.id !== 0).sort((a, b) => a.from - b.from);
   const names = [...new Set(list.flatMap((it) => it.ring ?? []))];
@@ -56,15 +73,22 @@ export function join(all, list) {
  */
 export const ringsOf = (cluster) => (cluster.rings.length ? cluster.rings : [["", cluster]]);
 
-/** @param {Shard} shard @param {Set<number>} silent @returns {{ tone: Tone, word: string }} */
-function judge(shard, silent) {
-  const live = Math.min(shard.live, shard.voters.filter((it) => !silent.has(it)).length);
+/**
+ * @param {Shard} shard @param {Set<number>} down @param {Finding} [finding]
+ * @returns {{ tone: Tone, word: string }}
+ */
+function judge(shard, down, finding) {
+  const live = Math.min(shard.live, shard.voters.filter((it) => !down.has(it)).length);
   // A leader may stay in office without a quorum, but it serves nothing.
   if (live * 2 <= shard.voters.length) return { tone: "critical", word: "No quorum" };
   if (shard.leader == null) return { tone: "critical", word: "No leader" };
+  if (finding && UNAVAILABLE[finding.problem]) {
+    return { tone: "critical", word: UNAVAILABLE[finding.problem] };
+  }
   if (live < shard.voters.length) {
     return { tone: "warning", word: `${live} of ${shard.voters.length} live` };
   }
+  if (finding) return { tone: "warning", word: "Degraded" };
   if (shard.joining.length || shard.leaving.length) return { tone: "busy", word: "Moving" };
   return { tone: "good", word: "Healthy" };
 }
@@ -95,7 +119,14 @@ export function nodeState(node) {
   const heard = read("Console").data?.nodes.find((it) => it.id === node.id);
   // Red is for what is unavailable, and one node's shards go on without it.
   if (!node.answers) return ["warning", heard?.state === "refused" ? "Refused" : "Down"];
+  const absence = ofNode(node.id).find((it) => ["node_down", "isolated"].includes(it.problem));
+  if (absence) return [toneOf(absence), "Cut off"];
   return node.state === "active" ? ["good", "Up"] : ["busy", sentence(node.state)];
+}
+
+/** Returns what else is wrong with a node that answers. @param {Node} node */
+export function nodeTroubles({ id, answers }) {
+  return answers ? ofNode(id).filter((it) => it.problem !== "node_down") : [];
 }
 
 /**

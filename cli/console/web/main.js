@@ -3,13 +3,13 @@
 import { current, link, select } from "./address.js";
 import { adoptSecret } from "./api.js";
 import { answering, readCluster } from "./cluster.js";
+import { ranked, readDiagnosis, toneOf, troubles, worstOf } from "./diagnosis.js";
 import { ago, title } from "./format.js";
 import { badge, command } from "./parts.js";
-import { isOld, on, read, redraw, start, state } from "./store.js";
+import { fresh, isOld, on, read, redraw, start, state } from "./store.js";
 import { html, nothing, render, svg } from "./vendor/lit-html/lit-html.js";
 import { backups } from "./views/backups.js";
 import { feed } from "./views/feed.js";
-import { readDiagnosis, toneOf } from "./views/findings.js";
 import { keys, stopWatch } from "./views/keys.js";
 import { load } from "./views/load.js";
 import { nodes } from "./views/nodes.js";
@@ -77,20 +77,28 @@ function rail(shown) {
 function worstFinding() {
   const [about, diagnosis] = [read("Console"), readDiagnosis()];
   if (about.failure?.status === 0) return badge("critical", "The console does not answer");
-  if (diagnosis.failure?.status === 403) return badge("quiet", "Findings are refused");
-  if (isOld(diagnosis)) return badge("warning", "No diagnosis");
-  if (!diagnosis.data) return badge("quiet", "Checking…");
-  const [worst, ...others] = diagnosis.data.findings;
   // A diagnosis takes seconds to notice what the lists show at once.
+  const shards = readCluster().data?.shards ?? [];
+  const [worst, ...others] = ranked(fresh(diagnosis)?.findings ?? []).map(worstOf);
+  const more = others.length ? `, and ${others.length} more` : "";
+  const overview = (/** @type {unknown} */ state) => html`<a href="#/overview">${state}</a>`;
+  if (shards.some((it) => it.word === "No quorum"))
+    return overview(badge("critical", "Quorum lost"));
+  const stopped = shards.find((it) => it.tone === "critical");
+  if (stopped && worst?.severity !== "critical") return overview(badge("critical", stopped.word));
+  if (diagnosis.failure?.status === 403) return badge("quiet", "Findings are refused");
+  if (isOld(diagnosis)) {
+    const wasCritical = troubles()[0]?.severity === "critical";
+    return badge(wasCritical ? "critical" : "warning", "No diagnosis");
+  }
+  if (!diagnosis.data) return badge("quiet", "Checking…");
   if (!worst || worst.severity === "info") {
-    const cluster = readCluster().data;
-    const isHurt = cluster?.shards.some((it) => it.tone === "critical" || it.tone === "warning");
+    const isHurt = shards.some((it) => it.tone === "warning");
     if (isHurt || !diagnosis.data.healthy) return badge("warning", "Degraded");
     if (!worst) return badge("good", "Healthy");
   }
   const words = `${title(worst.problem)}${worst.subject && `: ${worst.subject}`}`;
-  const more = others.length ? `, and ${others.length} more` : "";
-  return html`<a href="#/overview">${badge(toneOf(worst), words + more)}</a>`;
+  return overview(badge(toneOf(worst), words + more));
 }
 
 /** Opens the node or shard that the search field names. @param {SubmitEvent} event */

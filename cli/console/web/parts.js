@@ -1,6 +1,7 @@
 // The pieces that all views are made of.
 
 import { link } from "./address.js";
+import { SEVERITY, stateOf } from "./diagnosis.js";
 import { ago, count, sentence, UNKNOWN } from "./format.js";
 import { isOld, on, read, retry } from "./store.js";
 import { message, visible } from "./text.js";
@@ -8,6 +9,8 @@ import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
 /** @import { CallError } from "./api.js" */
+/** @import { State } from "./diagnosis.js" */
+/** @import { Finding } from "./views.js" */
 /** @import { Answer } from "./store.js" */
 /** @typedef {"good" | "busy" | "quiet" | "warning" | "critical"} Tone */
 /**
@@ -17,6 +20,8 @@ import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
 /** Rows of a table, which keeps a drawing quick. The rest is counted. */
 const ROWS_MAX = 200;
+/** Keys, letters or tasks on a page. The console sends one more if others follow. */
+export const PAGE_ITEMS = 100;
 /** Tables with more columns become a block for each row where they are narrow. */
 const NARROW_COLUMNS_MAX = 4;
 
@@ -39,6 +44,19 @@ export function card(heading, content, tools) {
 
 /** A state as a word, with a shape for its tone. @param {Tone} tone @param {unknown} word */
 export const badge = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;
+
+/** A finding as a state that leads to its runbook. @param {Finding} finding */
+export const runbookBadge = (finding) =>
+  html`<a href=${link({ runbook: finding.problem })}>${badge(...stateOf(finding))}</a>`;
+
+/**
+ * A state with the findings about the same thing, which replace one that looks good.
+ * @param {State} state @param {Finding[]} findings
+ */
+export function standing([tone, word], findings) {
+  const isKept = !findings.length || SEVERITY[tone] < SEVERITY.good;
+  return html`${isKept ? badge(tone, word) : ""} ${findings.map(runbookBadge)}`;
+}
 
 /** @param {number | null} id */
 export function nodeLink(id) {
@@ -91,13 +109,15 @@ export function command(text) {
   </div>`;
 }
 
+/** Makes a text one word for a shell. @param {string} word */
+export const quoted = (word) =>
+  /^[\w.,:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+
 /**
  * Adds the flags that name this cluster to a command, so that pasting it reaches no other.
  * @param {string} line
  */
 export function withFlags(line) {
-  const quoted = (/** @type {string} */ word) =>
-    /^[\w.,:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
   return [line, ...(read("Console").data?.flags ?? []).flat().map(quoted)].join(" ");
 }
 

@@ -14,7 +14,9 @@ const INDENT_MAX = 16;
 const GROUPS =
   "access|backup|cert|config|context|keyspace|limit|node|operation|queue|rebalance|region|" +
   "replica|ring|scale|shard|standby|subscription|upgrade";
-const NAME = String.raw`coracle (?:(?:${GROUPS}) [a-z-]+|top (?:keys|conflicts)|[a-z]+)`;
+/** The commands that findings give with the name of a queue or subscription. */
+const NAMED = String.raw`(?:queue|subscription) (?:dead|redeliver|retry|seek) [\w.-]*\w`;
+const NAME = String.raw`coracle (?:${NAMED}|(?:${GROUPS}) [a-z-]+|top (?:keys|conflicts)|[a-z]+)`;
 /** A flag, or a word that cannot be prose, such as n3 or a URL. */
 const ARGUMENT = String.raw`(?:--[a-z-]+|(?=[a-z:]*[\d_/])[\w,.:/-]*\w)`;
 /** A command in a sentence. One that follows a colon and ends the message may end in any name. */

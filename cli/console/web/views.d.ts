@@ -89,7 +89,7 @@ export interface Reads {
   QueueList: List<{ name: string; due: number; later: number; dead: number }>;
   DeadTaskList: List<Task>;
   KeyspaceList: List<Keyspace>;
-  /** Up to 100 keys, without values. The next page starts at the last key followed by 00. */
+  /** Up to 101 keys, without values. The last of those starts the next page. */
   EntryList: List<Entry>;
   /** The whole value, which the page must shorten. */
   Entry: Entry;

@@ -62,6 +62,11 @@ impl Remote {
         result.await.unwrap_or_else(|_| Err(Failure::failed("the demo has ended")))
     }
 
+    /// Returns whether a node is killed, paused or isolated.
+    pub fn has_fault(&self) -> bool {
+        self.board.borrow().nodes.iter().any(|node| node.state != "running")
+    }
+
     /// Returns the nodes, the ledger's counts and the course of the last fault.
     pub fn state(&self) -> Value {
         let (board, read_back) = (self.board.borrow(), self.ledger.read_back());

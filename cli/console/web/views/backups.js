@@ -1,7 +1,8 @@
 // Shows each backup with its latest restorable time, and a standby with its lag.
 
+import { about, troubles } from "../diagnosis.js";
 import { ago, bytes, date, duration, sentence, UNKNOWN } from "../format.js";
-import { answered, badge, bar, card, empty, facts } from "../parts.js";
+import { answered, badge, bar, card, empty, facts, standing } from "../parts.js";
 import { read } from "../store.js";
 import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -47,7 +48,7 @@ const timeOf = (version) => (version ? Number(BigInt(version) >> 16n) : null);
 /** @param {Backup} it */
 function backup(it) {
   const { latest, complete, deltas } = it;
-  const troubles = [
+  const errors = [
     latest?.state === "failed" && `The latest base failed: ${latest.message}`,
     it.pruneError && `Pruning failed: ${it.pruneError}`,
     deltas?.error,
@@ -63,10 +64,11 @@ function backup(it) {
     complete?.job && `${bytes(complete.job.storedBytes)} in the latest base`,
   ];
   const running = latest && latest.endedMs == null && progress(latest);
+  const word = it.state === "ok" ? "OK" : sentence(it.state);
   return html`<article class="entry">
     <header>
       <h3>${it.name}</h3>
-      ${badge(TONES[it.state], it.state === "ok" ? "OK" : sentence(it.state))}
+      ${standing([TONES[it.state], word], about(`backup ${it.name}`, /^backup_/))}
       <code class="muted end">${visible(it.url)}</code>
     </header>
     ${facts(
@@ -87,7 +89,7 @@ function backup(it) {
             <p class="muted">A base is running: ${running[1]}</p>`
         : ""
     }
-    ${troubles.map((text) => html`<p>${badge("warning", message(sentence(String(text))))}</p>`)}
+    ${errors.map((text) => html`<p>${badge("warning", message(sentence(String(text))))}</p>`)}
     <p class="muted">${sentence(settings.filter(Boolean).join(" · "))}</p>
   </article>`;
 }
@@ -99,10 +101,12 @@ function following(it) {
     : it.state === "following"
       ? "good"
       : "busy";
+  const behind = troubles().filter((it) => it.problem === "standby_behind");
   return html`<article class="entry">
     <header>
       <h3>This cluster is ${it.role === "standby" ? "a standby" : it.role}</h3>
-      ${badge(tone, sentence(it.state))}<code class="muted end">${visible(it.url ?? "")}</code>
+      ${standing([tone, sentence(it.state)], behind)}
+      <code class="muted end">${visible(it.url ?? "")}</code>
     </header>
     ${facts(
       [

@@ -1,6 +1,7 @@
 // The demo's buttons, which break nodes, and its ledger of acknowledged and lost writes.
 
 import { CallError, post } from "../api.js";
+import { readCluster } from "../cluster.js";
 import { count, plural, sentence } from "../format.js";
 import { answered, badge, bar, card, nodeLink, shardLink } from "../parts.js";
 import { read, redraw, refresh } from "../store.js";
@@ -44,8 +45,10 @@ export function demo() {
  */
 function button(name, route, { node, isOff = false, kind = "" } = {}) {
   const id = `${route} ${node}`;
-  const act = async () => {
-    if (isOff || busy.has(id)) return;
+  /** @param {MouseEvent} event */
+  const act = async ({ detail: clicks }) => {
+    // A command can end between the clicks of a double click.
+    if (isOff || busy.has(id) || clicks > 1) return;
     busy.add(id);
     complaint = "";
     redraw();
@@ -78,8 +81,9 @@ function controls({ nodes, hotKey, fault, lost }) {
       </span>
     </li>`;
   });
+  const hasFault = nodes.some((it) => it.state !== "running");
   return html`<div class="buttons main">
-      ${button("Kill the busiest leader", "demo/kill", { kind: "primary" })}
+      ${button("Kill the busiest leader", "demo/kill", { isOff: hasFault, kind: "primary" })}
       ${button("Add a node", "demo/add", { isOff: nodes.length >= NODES_MAX })}
       ${button(hotKey ? "Cool the hot key" : "Make a key hot", "demo/hot")}
     </div>
@@ -108,9 +112,11 @@ function failover({ kind, node, agoMs, shards, keysReadBack, keysLeft }, lost) {
   const resumed = shards.length ? `Writes resumed after ${seconds(longest)}.` : "It led no shard.";
   const losses = plural(lost, "acknowledged write");
   const checked = `${plural(keysReadBack, "key")} read back, ${losses} lost.`;
-  const verdict = waiting
-    ? `Waiting for a write on ${plural(waiting, "shard")}…`
-    : `${resumed} ${keysLeft ? "Reading the keys back…" : checked}`;
+  // An earlier fault may have stopped shards that this node did not lead.
+  const stopped = readCluster().data?.arcs.filter((it) => it.tone === "critical").length;
+  let verdict = `${resumed} ${keysLeft ? "Reading the keys back…" : checked}`;
+  if (waiting) verdict = `Waiting for a write on ${plural(waiting, "shard")}…`;
+  if (stopped) verdict = `Writes have stopped on ${plural(stopped, "shard")}.`;
   const progress =
     keysLeft && !waiting ? bar(keysReadBack / (keysReadBack + keysLeft), "quiet") : "";
   return html`<div class="failover">
@@ -120,7 +126,7 @@ function failover({ kind, node, agoMs, shards, keysReadBack, keysLeft }, lost) {
     <ul>
       ${bars}
     </ul>
-    <p role="status" class="verdict ${lost ? "critical" : ""}">${verdict}</p>
+    <p role="status" class="verdict ${lost || stopped ? "critical" : ""}">${verdict}</p>
     ${progress}
   </div>`;
 }

@@ -1,26 +1,13 @@
 // Shows the diagnosis: each cause with its evidence, command and runbook, and its consequences.
 
 import { link } from "../address.js";
+import { ranked, readDiagnosis, toneOf, worstOf } from "../diagnosis.js";
 import { count, plural, sentence, title } from "../format.js";
 import { answered, badge, card, command, disclosure, shardLink, some } from "../parts.js";
-import { fresh, read } from "../store.js";
 import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Diagnosis, Finding } from "../views.js" */
-
-/** A diagnosis asks all nodes, so it is read less often than the lists. */
-export const readDiagnosis = () => read("Diagnosis", {}, 2000);
-
-/** @param {Finding} finding */
-export const toneOf = ({ severity }) => (severity === "info" ? "busy" : severity);
-
-/** Returns the warnings and critical findings about a node, causes first. @param {number} id */
-export function findingsOf(id) {
-  const causes = fresh(readDiagnosis())?.findings ?? [];
-  const all = [...causes, ...causes.flatMap((it) => it.consequences)];
-  return all.filter((it) => it.subject === `n${id}` && it.severity !== "info");
-}
 
 export function findings() {
   return card("Findings", answered(readDiagnosis(), list));
@@ -46,14 +33,17 @@ function list({ findings, omitted, nodes, nodesHeard, shards, unreached = [] }) 
       ${unheard}`;
   }
   const rest = html`<p class="note"><code>coracle doctor</code> lists ${count(omitted)} more.</p>`;
-  return html`<div class="findings">${findings.map(cause)}</div>
+  return html`<div class="findings">${ranked(findings).map(cause)}</div>
     ${omitted ? rest : ""}${unheard}`;
 }
 
-/** @param {Finding} finding */
+/** Names the worst that follows from a cause, and then the cause. @param {Finding} finding */
 function heading(finding) {
-  return html`<strong>${title(finding.problem)}</strong>
-    <span>${visible(finding.subject)}</span> ${badge(toneOf(finding), sentence(finding.severity))}`;
+  const worst = worstOf(finding);
+  const origin = worst === finding ? "" : `${worst.subject} Cause: ${title(finding.problem)} `;
+  return html`<strong>${title(worst.problem)}</strong>
+    <span>${visible(origin + finding.subject)}</span>
+    ${badge(toneOf(worst), sentence(worst.severity))}`;
 }
 
 /** @param {Finding} finding @param {number} index */
@@ -68,6 +58,7 @@ function cause(finding, index) {
     html`<ul>
       ${consequences.map(consequence)}
     </ul>`;
+  const worst = worstOf(finding);
   const id = `${problem} ${subject}`;
   const more = plural(consequences.length, "consequence");
   const body = () =>
@@ -78,8 +69,8 @@ function cause(finding, index) {
         <a href=${link({ runbook: problem })}>Runbook</a>
         ${shards.length ? html` · Shards ${some(shards, (it) => shardLink(it))}` : ""}
       </p>
-      ${consequences.length ? disclosure(`${id} more`, more, folded) : ""}`;
-  return html`<article class="finding ${toneOf(finding)}">
+      ${consequences.length ? disclosure(`${id} more`, more, folded, worst !== finding) : ""}`;
+  return html`<article class="finding ${toneOf(worst)}">
     ${disclosure(id, heading(finding), body, index === 0)}
   </article>`;
 }

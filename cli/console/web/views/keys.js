@@ -11,6 +11,8 @@ import {
   facts,
   failure,
   nodeLink,
+  PAGE_ITEMS,
+  quoted,
   shardLink,
   table,
 } from "../parts.js";
@@ -21,8 +23,6 @@ import { html, nothing } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Entry, Hex, Reads, Text, WatchEvent } from "../views.js" */
 
-/** The console's page of keys. */
-const PAGE_KEYS = 100;
 /** What is shown of a value, and of a key or value in a list. The command has the rest. */
 const VALUE_BYTES_MAX = 64 * 1024;
 const PREVIEW_MAX = 200;
@@ -31,6 +31,9 @@ const SHORTENED = "These are the first 64 KiB. The command prints all.";
 const CHANGES_MAX = 1000;
 /** Reading keys may be audited, so they are polled slowly. */
 const EVERY_MS = 10_000;
+
+/** The search outlasts a reload here. In the address, keys would enter the browser's history. */
+const STORED = "coracle-search";
 
 const view = {
   keyspace: "",
@@ -42,6 +45,7 @@ const view = {
   /** @type {"text" | "json" | "hex"} */
   form: "json",
 };
+Object.assign(view, JSON.parse(sessionStorage.getItem(STORED) ?? "{}"));
 
 /**
  * @typedef {{ number: number, type: string, version: string, key: unknown, value: unknown }} Change
@@ -102,18 +106,26 @@ document.addEventListener("visibilitychange", () => {
   void stream();
 });
 
+/** Returns what the form names. */
+function asked() {
+  const form = new FormData(/** @type {HTMLFormElement} */ (document.querySelector(".search")));
+  return { keyspace: form.get("keyspace"), prefix: form.get("prefix") };
+}
+
 /** Lists what the form names. @param {Event} event */
 function search(event) {
   event.preventDefault();
-  const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
-  const [keyspace, prefix] = [form.get("keyspace"), form.get("prefix")];
-  Object.assign(view, { keyspace, prefix, starts: [], selected: undefined });
+  sessionStorage.setItem(STORED, JSON.stringify(asked()));
+  Object.assign(view, { ...asked(), starts: [], selected: undefined });
   stopWatch();
   refresh("EntryList");
 }
 
-function toggleWatch() {
+/** @param {MouseEvent} event */
+function toggleWatch(event) {
+  if (event.detail > 1) return;
   if (watching) return stopWatch();
+  if (asked().keyspace !== keyspace() || asked().prefix !== view.prefix) search(event);
   watching = { changes: [], shown: [] };
   void stream();
 }
@@ -154,19 +166,21 @@ export function keys() {
 
 /** @param {Reads["EntryList"]} [page] */
 function pages(page) {
-  const last = page?.items[PAGE_KEYS - 1];
-  return html`<span class="muted">Page ${view.starts.length + 1}</span>
+  // Both buttons lead on from the page that is drawn, however often they are pressed.
+  const { starts } = view;
+  const next = page?.items[PAGE_ITEMS];
+  return html`<span class="muted">Page ${starts.length + 1}</span>
     <button
       class="small"
-      aria-disabled=${!view.starts.length}
-      @click=${on(() => view.starts.pop())}
+      aria-disabled=${!starts.length}
+      @click=${on(() => (view.starts = starts.slice(0, -1)))}
     >
       Previous
     </button>
     <button
       class="small"
-      aria-disabled=${!last}
-      @click=${on(() => last && view.starts.push(`${hex(bytesOf(last.key))}00`))}
+      aria-disabled=${!next}
+      @click=${on(() => next && (view.starts = [...starts, hex(bytesOf(next.key))]))}
     >
       Next
     </button>`;
@@ -180,7 +194,7 @@ function list({ items }) {
       "There is no such key. This command writes one:",
       `put --keyspace ${keyspace()} KEY VALUE`,
     );
-  const rows = items.map((it) => ({ ...it, id: hex(bytesOf(it.key)) }));
+  const rows = items.slice(0, PAGE_ITEMS).map((it) => ({ ...it, id: hex(bytesOf(it.key)) }));
   const row = (/** @type {(typeof rows)[number]} */ { id, key }) =>
     html`<li>
       <button
@@ -193,6 +207,16 @@ function list({ items }) {
   return html`<ul class="key-list">
     ${repeat(rows, (it) => it.id, row)}
   </ul>`;
+}
+
+/** Names a key to a command. The encoding also applies to the value. @param {Text} key */
+function argument(key) {
+  if ("utf8" in key && !/^-|[\p{C}\p{Zl}\p{Zp}]/u.test(key.utf8)) return quoted(key.utf8);
+  const escaped = Array.from(bytesOf(key), (byte) => {
+    const character = String.fromCharCode(byte);
+    return /[\w/.:]/.test(character) ? character : `\\x${hex(Uint8Array.of(byte))}`;
+  });
+  return `--encoding escape '${escaped.join("")}'`;
 }
 
 function value() {
@@ -212,8 +236,6 @@ function value() {
       ...(forms.json ? { json: "JSON" } : {}),
       hex: "Hex",
     };
-    const isPlain = "utf8" in entry.key && /^\w[\w/.:-]*$/.test(entry.key.utf8);
-    const name = isPlain && "utf8" in entry.key ? entry.key.utf8 : `--encoding hex ${query.key}`;
     return html`<h3 class="key-name">${exact(entry.key)}</h3>
       ${facts(
         [
@@ -236,7 +258,7 @@ function value() {
       <div class="tools">${choice("Show the value as", names, form, (it) => (view.form = it))}</div>
       <pre class="value" tabindex="0" role="region" aria-label="Value">${forms[form]}</pre>
       ${size > VALUE_BYTES_MAX ? html`<p class="note">${SHORTENED}</p>` : ""}
-      ${coracle(`get --keyspace ${query.keyspace} ${name}`)}`;
+      ${coracle(`get --keyspace ${query.keyspace} ${argument(entry.key)}`)}`;
   });
 }
 

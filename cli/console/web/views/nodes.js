@@ -1,7 +1,8 @@
 // Shows the nodes in a column for each zone: as cards, or as shaded tiles if there are many.
 
 import { current, link } from "../address.js";
-import { answering, groups, nodeState, readCluster } from "../cluster.js";
+import { answering, groups, nodeState, nodeTroubles, readCluster } from "../cluster.js";
+import { stateOf } from "../diagnosis.js";
 import {
   bytes,
   compact,
@@ -13,7 +14,6 @@ import {
   percent,
   plural,
   rate,
-  title,
   UNKNOWN,
 } from "../format.js";
 import { readLatest } from "../history.js";
@@ -21,10 +21,8 @@ import { answered, badge, bar, choice, facts, note } from "../parts.js";
 import { fresh, read } from "../store.js";
 import { visible } from "../text.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { findingsOf, toneOf } from "./findings.js";
 
 /** @import { Figure } from "../format.js" */
-/** @import { Tone } from "../parts.js" */
 /** @import { Node, Series, TopNode } from "../views.js" */
 /** @typedef {Node & { top?: TopNode, sampled: (field: keyof Series) => Figure }} Row */
 
@@ -94,15 +92,10 @@ export function nodes() {
   });
 }
 
-/** What is wrong with a node although it answers. @param {Node} node @returns {[Tone, string][]} */
-function troublesOf({ id, answers }) {
-  return answers ? findingsOf(id).map((it) => [toneOf(it), title(it.problem)]) : [];
-}
-
 /** @param {Row} node @param {Figure} peak */
 function tile(node, peak) {
   const [figure, write] = SHADES[shade];
-  const [tone, word] = troublesOf(node)[0] ?? nodeState(node);
+  const [tone, word] = nodeTroubles(node).map(stateOf)[0] ?? nodeState(node);
   const value = figure(node);
   const text = tone !== "good" ? word : value == null ? UNKNOWN : write(value);
   return html`<a
@@ -134,7 +127,7 @@ function partOf(part, whole) {
 /** @param {Row} node */
 function nodeCard(node) {
   const [tone, word] = nodeState(node);
-  const troubles = troublesOf(node);
+  const troubles = nodeTroubles(node).map(stateOf);
   const { top, sampled, storageKeyId: keyId } = node;
   const vitals = node.answers ? read("NodeStatus", { node: node.id }, 10_000).data?.vitals : null;
   const locked = vitals?.lockedEntities;

@@ -3,6 +3,7 @@
 import "../ring.js";
 
 import { join, readCluster, ringsOf } from "../cluster.js";
+import { about } from "../diagnosis.js";
 import { ago, bytes, count, duration, percent, plural, sentence } from "../format.js";
 import {
   answered,
@@ -14,6 +15,7 @@ import {
   empty,
   facts,
   nodeLink,
+  runbookBadge,
   shardLink,
   table,
 } from "../parts.js";
@@ -72,7 +74,10 @@ export function operations() {
 
 /** @param {Operation} it */
 function subject({ node, split, merge, job }) {
-  if (split) return html`shard ${shardLink(split.shard)}`;
+  if (split) {
+    const child = split.child ? html`, with the new shard ${shardLink(split.child)}` : "";
+    return html`shard ${shardLink(split.shard)}${child}`;
+  }
   if (merge) return html`shards ${shardLink(merge.left)} and ${shardLink(merge.right)}`;
   return job ? visible(job.url) : node ? nodeLink(node) : "";
 }
@@ -120,7 +125,7 @@ function operation(it) {
   return html`<article class="entry">
     <header>
       <h3>${sentence(it.kind)} ${subject(it)}</h3>
-      ${stateOf(it)}
+      ${stateOf(it)} ${about(`operation ${it.id}`, /^operation_/).map(runbookBadge)}
       <span class="muted end">Operation ${it.id} · began ${ago(it.beganMs)}</span>
     </header>
     ${bar(share)}
@@ -188,6 +193,16 @@ function save(plan) {
   URL.revokeObjectURL(href);
 }
 
+/**
+ * `rebalance apply` refuses the plan of an earlier shard map. Leaders change without a new map.
+ * @param {Plan} plan @param {Cluster} [cluster]
+ */
+function isOutdated({ epoch, moves, transfers }, cluster) {
+  const leaders = new Map(cluster?.shards.map((it) => [it.id, it.leader]));
+  const isMade = !moves.length && transfers.every((it) => leaders.get(it.shard) === it.toNode);
+  return isMade || (read("ClusterStatus", {}, 2000).data?.mapEpoch ?? 0) > epoch;
+}
+
 /** @param {Plan} plan */
 function plan(plan) {
   const stalled = plan.stalled.map(
@@ -196,6 +211,8 @@ function plan(plan) {
   if (!plan.moves.length && !plan.transfers.length)
     return html`${stalled}${empty("A rebalance would move nothing.")}`;
   const cluster = readCluster().data;
+  if (isOutdated(plan, cluster))
+    return empty("The cluster has changed since this plan. Preview it again.");
   if (cluster && preview?.plan !== plan) {
     const stressed = new Set([...plan.moves, ...plan.transfers].map((it) => it.shard));
     preview = { plan, rings: [cluster, after(cluster, plan)], stressed };

@@ -2,7 +2,7 @@
 
 import { current, link } from "../address.js";
 import { charts } from "../chart.js";
-import { ifLed, nodeState, readCluster, readLags, shardLagMs } from "../cluster.js";
+import { ifLed, nodeState, nodeTroubles, readCluster, readLags, shardLagMs } from "../cluster.js";
 import {
   bytes,
   cores,
@@ -27,6 +27,7 @@ import {
   nodeLink,
   note,
   shardLink,
+  standing,
   table,
   withFlags,
 } from "../parts.js";
@@ -59,7 +60,7 @@ const TONES = {
 /** Returns the panel, or nothing without a selection. */
 export function panel() {
   const { node, shard, runbook } = current();
-  const [name, standing, content] =
+  const [name, state, content] =
     (node !== undefined && ofNode(node)) ||
     (shard !== undefined && ofShard(shard)) ||
     (runbook && ofRunbook(runbook)) ||
@@ -68,7 +69,7 @@ export function panel() {
   return html`<aside aria-labelledby="selected">
     <header>
       <h2 id="selected" aria-live="polite">${name}</h2>
-      ${standing}
+      ${state}
       <a class="button small" href=${link({})} aria-keyshortcuts="Escape">Close</a>
     </header>
     ${content}
@@ -112,7 +113,9 @@ function prose(text) {
 
 /** @param {number} id */
 function ofNode(id) {
-  const node = readCluster().data?.nodes.find((it) => it.id === id);
+  const nodes = readCluster().data?.nodes;
+  const node = nodes?.find((it) => it.id === id);
+  if (nodes && !node) return [`Node n${id}`, "", empty("The cluster has no such node.")];
   const past = answered(readHistory(), (history) => {
     const series = history.nodes.find((it) => it.id === id);
     if (series && (series.state === "up" || series.nodesReporting.some(Boolean)))
@@ -135,7 +138,7 @@ function ofNode(id) {
     <h3>History</h3>
     <div class="tools">${trafficChoices()}</div>
     ${past} ${status.data && !isOld(status) ? relations(status.data) : ""}`;
-  return [`Node n${id}`, node ? badge(...nodeState(node)) : "", content];
+  return [`Node n${id}`, node ? standing(nodeState(node), nodeTroubles(node)) : "", content];
 }
 
 /** @param {NodeStatus} status */
@@ -193,7 +196,8 @@ function relations({ peers, groups }) {
 
 /** @param {number} id */
 function ofShard(id) {
-  const shard = readCluster().data?.shards.find((it) => it.id === id);
+  const cluster = readCluster().data;
+  const shard = cluster?.shards.find((it) => it.id === id);
   const lags = readLags().get(id);
   const figures =
     shard &&
@@ -215,20 +219,25 @@ function ofShard(id) {
   const content = html`${figures}
     ${note("Size is that of one replica. Rates are means of about 30 s.")}
     <h3>Members</h3>
-    ${answered(read("Shard", { shard: id }), (it) => members(it, lags))} ${note(LAG_MEANING)}
+    ${answered(read("Shard", { shard: id }), (it) => members(it, lags, cluster?.silent))}
+    ${note(LAG_MEANING)}
     <h3>In a terminal</h3>
     ${coracle(`shard show ${id}`)}`;
   return [id ? `Shard ${id}` : "Meta group", shard ? badge(shard.tone, shard.word) : "", content];
 }
 
-/** @param {Reads["Shard"]} shard @param {Lag[]} lags */
-function members({ replicas }, lags = []) {
+/** @param {Reads["Shard"]} shard @param {Lag[]} lags @param {Set<number>} [silent] */
+function members({ replicas }, lags = [], silent) {
+  const stateOf = (/** @type {Replica} */ { node, state }) =>
+    TONES[state] === "good" && silent?.has(node)
+      ? badge("warning", "Cut off")
+      : badge(TONES[state], sentence(state));
   const lagOf = (/** @type {Replica} */ { replica }) => lags.find((it) => it.replica === replica);
   return table(
     "Members",
     [
       ["Node", (it) => html`${nodeLink(it.node)} <span class="muted">${it.role}</span>`],
-      ["State", (it) => badge(TONES[it.state], sentence(it.state))],
+      ["State", stateOf],
       ["Entries behind", (it) => count(lagOf(it)?.entries), "number"],
       ["Lag", (it) => duration(lagOf(it)?.ms), "number"],
     ],

@@ -2,6 +2,7 @@
 
 import { current } from "../address.js";
 import { ifLed, loadOf, readCluster, readLags, shardLagMs } from "../cluster.js";
+import { SEVERITY } from "../diagnosis.js";
 import { bytes, duration, plural, rate, UNKNOWN } from "../format.js";
 import { answered, badge, card, nodeLink, note, shardLink } from "../parts.js";
 import { on } from "../store.js";
@@ -19,7 +20,6 @@ const ROWS_SPARE = 8;
 const CHIPS_MAX = 7;
 export const LAG_MEANING =
   "Lag is the age of the oldest entry that a replica lacks. It is known once the leader hears it.";
-const SEVERITY = { critical: 0, warning: 1, busy: 2, good: 3, quiet: 3 };
 
 /** @param {Figure} figure */
 const largestFirst = (figure) => (figure == null ? Infinity : -figure);
@@ -32,7 +32,7 @@ const COLUMNS = [
   ["Shard", (it) => shardLink(it.id), (it) => it.id, "id"],
   ["State", (it) => badge(it.tone, it.word), (it) => SEVERITY[it.tone], "state"],
   ["Arc", arc, (it) => it.from, "minor arc-column"],
-  ["Leader", (it) => nodeLink(it.leader), (it) => it.leader ?? 0, "id lesser"],
+  ["Leader", (it) => nodeLink(it.leader), (it) => it.leader ?? 0, "id"],
   ["Replicas", replicas, (it) => -it.voters.length, "lesser replicas"],
   [
     "Size",
@@ -40,7 +40,7 @@ const COLUMNS = [
     (it) => largestFirst(ifLed(it, it.stateBytes)),
     "number lesser",
   ],
-  ["Keys/s", (it) => rate(loadOf(it)), (it) => largestFirst(loadOf(it)), "number"],
+  ["Keys/s", (it) => rate(loadOf(it)), (it) => largestFirst(loadOf(it)), "number lesser"],
   ["Lag", (it) => duration(it.lagMs), (it) => largestFirst(it.lagMs), "number minor"],
 ];
 
@@ -150,8 +150,9 @@ export function shards() {
     <span class="key leader">Leader</span><span class="key follower">Follower</span>
     <span class="key learner">Learner</span><span class="key silent">Node down</span>
   </div>`;
-  const meaning = html`Keys/s is a mean of about 30 s.
-    <span class="lesser">Size is that of one replica.</span>
+  const meaning = html`<span class="lesser">
+      Keys/s is a mean of about 30 s. Size is that of one replica.
+    </span>
     <span class="minor">${LAG_MEANING}</span>`;
   const heading = arcs ? `${plural(arcs.length, "shard")} and the meta group` : "Shards";
   return card(heading, html`${note(meaning)}${answered(cluster, list)}`, legend);
