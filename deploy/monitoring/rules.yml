@@ -13,8 +13,8 @@ groups:
           /
           sum by (job, namespace) (rate(coracle_request_duration_seconds_count{method=~"Get|Put"}[5m]))
 
-      # Requests that the service failed to serve. A reason has no series until it first occurs,
-      # so `or` supplies the zero.
+      # Requests that the service failed to serve. On nodes up to 0.6.0, a reason has no series
+      # until it first occurs, so `or` supplies the zero.
       # ./x fix generates the rest of this file.
       - record: job:coracle_request_failures:increase5m
         expr: |

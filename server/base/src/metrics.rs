@@ -340,6 +340,8 @@ metrics! {
             "Bytes of bases that this node has written to buckets";
         backup_upload_failures: Counter, "coracle_backup_upload_failures_total", [],
             "Failures in this node's uploads";
+        backup_gaps: Counter, "coracle_backup_gaps_total", [],
+            "Gaps that this node has opened as the controller, because a shard had dropped changes";
         restore_done_bytes: Family<Gauge, 1>, "coracle_restore_done_bytes", ["operation"],
             "Keys and values that an unfinished restore has written; only on the controller";
         restore_all_bytes: Family<Gauge, 1>, "coracle_restore_all_bytes", ["operation"],

@@ -142,6 +142,10 @@ impl Consistency {
 impl Metrics {
     /// Returns the handles of one gRPC method, for the caller to keep.
     pub fn method(&self, method: &'static str) -> Method {
+        // Prometheus's `increase` misses the first burst of a series that begins above zero.
+        for reason in Reason::ALL.iter().filter(|reason| reason.is_service_failure()) {
+            self.requests.with([method, code_name(reason.code()), reason.as_str()]);
+        }
         Method {
             ok: self.requests.with([method, "OK", ""]),
             durations: Consistency::ALL.map(|consistency| LazyHistogram {

@@ -132,6 +132,7 @@ fn methods_count_answers_by_code_and_reason() {
     for line in [
         "coracle_requests_total{method=\"Put\",code=\"OK\",reason=\"\"} 2\n",
         "coracle_requests_total{method=\"Put\",code=\"UNAVAILABLE\",reason=\"NOT_LEADER\"} 1\n",
+        "coracle_requests_total{method=\"Put\",code=\"UNAVAILABLE\",reason=\"NO_QUORUM\"} 0\n",
         "coracle_requests_total{method=\"Put\",code=\"CANCELLED\",reason=\"\"} 1\n",
         "coracle_request_duration_seconds_count{method=\"Put\",consistency=\"\"} 4\n",
         "coracle_request_duration_seconds_bucket{le=\"0.005\",method=\"Put\",consistency=\"\"} 3\n",

@@ -234,6 +234,7 @@ impl BackupControl {
             }
             for id in &written.gone {
                 tracing::warn!(backup = entry.settings.name, keyspace = id, "deltas have a gap");
+                self.metrics.backup_gaps.inc();
                 chain::open_gap(next, *id, fixed, entry.base_version());
             }
             discard(bucket, &written.files).await;

@@ -209,13 +209,9 @@ async fn cut(
     }
     // The American backup writes one delta for each minute of the cut, in about a second.
     testbed.operator.run(&format!("doctor --wait {}s", (lasts.as_secs() / 20).max(120))).await?;
-    // Only the logs still tell of a gap that a new base has ended.
-    let mut gaps = Vec::new();
-    for at in testbed.nodes_of(EUROPE) {
-        let log = std::fs::read_to_string(testbed.cluster.log(at));
-        let log = log.map_err(|error| format!("read the log of n{}: {error}", at + 1))?;
-        gaps.extend(log.lines().filter(|line| line.contains("have a gap")).map(str::to_owned));
-    }
+    // The status no longer shows a gap that a new base has ended.
+    let gaps = moves::metric_sum(&testbed.cluster, "coracle_backup_gaps_total").await?;
+    let gaps = Vec::from_iter((gaps > 0).then(|| format!("the controller has opened {gaps} gaps")));
     testbed.check("the backups catch up without a gap", &gaps);
     Ok(())
 }

@@ -306,6 +306,7 @@ async fn dropped_changes_are_a_gap_until_the_base_that_they_start() {
     nodes.stuck_shard.store(0, SeqCst);
     run_until(&controller, async || backup(&controller).await.deltas.unwrap().gaps.is_empty())
         .await;
+    assert!(controller.backup.metrics.backup_gaps.get() > 0);
     assert!(backup(&controller).await.complete.unwrap().id > first.id);
 }
 
