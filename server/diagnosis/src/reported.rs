@@ -112,7 +112,7 @@ fn of_cluster(view: &View<'_>, problem: Problem, reported: &NodeProblem, nodes: 
         Problem::RestorePaused => {
             draft.advice(format!("run the same coracle restore again, or give it up: {next}"))
         }
-        _ => match feed_advice(problem) {
+        _ => match feed_advice(problem, detail) {
             Some(advice) if view.has_rings() => {
                 draft.advice(format!("{advice}. Select the ring with -k and one of its keyspaces"))
             }
@@ -126,9 +126,10 @@ fn of_cluster(view: &View<'_>, problem: Problem, reported: &NodeProblem, nodes: 
 }
 
 /// Returns the advice for a problem of a subscription or queue. None has a command, because seeking
-/// and purging lose work.
-fn feed_advice(problem: Problem) -> Option<&'static str> {
-    Some(match problem {
+/// and purging lose work. The detail begins with the kind and the name, as in `queue mail has`.
+fn feed_advice(problem: Problem, detail: &str) -> Option<String> {
+    let name = detail.split(' ').nth(1).filter(|name| is_shell_word(name)).unwrap_or("NAME");
+    let advice = match problem {
         Problem::SubscriptionStalled => {
             "start members, or mend the handler that fails or hangs; see coracle subscription ls"
         }
@@ -145,18 +146,19 @@ fn feed_advice(problem: Problem) -> Option<&'static str> {
              subscription_not_held"
         }
         Problem::DeadLetters => {
-            "mend what made its members fail, then run coracle subscription redeliver; coracle \
-             subscription dead lists the changes"
+            "mend what made its members fail, then run coracle subscription redeliver NAME; \
+             coracle subscription dead NAME lists the changes"
         }
         Problem::QueueLate => {
             "start or add workers, or purge the queue if it is unused; see coracle queue ls"
         }
         Problem::DeadTasks => {
-            "mend what made its workers fail, then run coracle queue retry; coracle queue dead \
-             lists the tasks"
+            "mend what made its workers fail, then run coracle queue retry NAME --all; coracle \
+             queue dead NAME lists the tasks"
         }
         _ => return None,
-    })
+    };
+    Some(advice.replace("NAME", name))
 }
 
 /// Returns whether a shell passes `text` on unchanged, as one argument that is not a flag.

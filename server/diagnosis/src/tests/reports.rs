@@ -110,6 +110,21 @@ fn what_several_leaders_report_of_the_feed_is_one_finding() {
 }
 
 #[test]
+fn the_commands_for_a_queue_or_subscription_have_their_arguments() {
+    for (name, detail, command) in [
+        ("dead_tasks", "queue mail has dead tasks: 2", "coracle queue retry mail --all;"),
+        ("dead_tasks", "queue $(id) has dead tasks: 2", "coracle queue retry NAME --all;"),
+        ("dead_letters", "subscription a has dead letters: 1", "subscription redeliver a;"),
+        ("subscription_gap", "subscription a of keyspace b", "subscription seek a --now,"),
+    ] {
+        let mut snapshot = cluster(3);
+        status(&mut snapshot, 1).warnings.push(node_problem(name, detail));
+        let advice = first(&snapshot).advice;
+        assert!(advice.contains(command), "{advice}");
+    }
+}
+
+#[test]
 fn a_subscription_raises_the_same_alert_under_any_leader() {
     let names = ["subscription_late", "subscription_gap", "subscription_stalled"];
     for (leader, name) in (1..).zip(names) {
