@@ -376,10 +376,10 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_figures_say_why() {
+    fn nodes_without_figures_say_why_and_a_deposed_leader_leads_nothing() {
         let expected = [
             "n1 up 1 500 0 - 9.9 ms - 25 % 1",
-            "n2 runs 0.1.0 - - - - - 25 % 1",
+            "n2 runs 0.1.0 - - - - - 25 % 0",
             "n3 down - - - - - - -",
         ];
         assert_eq!(rows(NODES, &nodes(&after(1), &after(3))), expected);
