@@ -27,8 +27,9 @@ pub const RESTORE_IMPORTS: u32 = 6;
 pub const DELTA_PARTS: u32 = 6;
 /// Adds rings other than `default`, and the descriptor that names one.
 pub const RINGS: u32 = 6;
-/// Adds two holds to a shard's limit. Refuses what clients of 0.6.0 cannot say that they mean: an
-/// open delete-range, and a new keyspace without a ring.
+/// Adds the writes that share a shard's results among clients, the release of a task, and two holds.
+/// Refuses what clients of 0.6.0 cannot say that they mean: an open delete-range, and a new keyspace
+/// without a ring.
 pub const SAFE_DEFAULTS: u32 = 7;
 /// Adds the release of a task, which a leader of 0.6.0 would take for a failure.
 pub const TASK_RELEASE: u32 = 7;

@@ -359,6 +359,11 @@ impl Dedup {
         self.results >= self.bounds.results / 2 || self.result_bytes >= self.bounds.result_bytes / 2
     }
 
+    fn is_nearly_full(&self) -> bool {
+        self.results >= self.bounds.results / 10 * 9
+            || self.result_bytes >= self.bounds.result_bytes / 10 * 9
+    }
+
     /// Returns whether the client has as many unreleased results as the table has room left. The
     /// write that holds back its watermark passes, because until then it can release nothing.
     fn exceeds_share(&mut self, batch: &mut IndexedBatch, id: &RequestId) -> Result<bool, Error> {
@@ -369,7 +374,8 @@ impl Dedup {
             return Ok(false);
         };
         let has_room = self.results + watermark.share.results < self.bounds.results
-            && self.result_bytes + watermark.share.bytes < self.bounds.result_bytes;
+            && self.result_bytes + watermark.share.bytes < self.bounds.result_bytes
+            && (watermark.share.results < shares::SMALL_SHARE || !self.is_nearly_full());
         // With released results left, this write has just dropped many more than it adds.
         if has_room || watermark.dropped_below < watermark.lowest_unanswered {
             return Ok(false);
@@ -377,10 +383,12 @@ impl Dedup {
         if id.sequence > watermark.lowest_unanswered {
             return Ok(true);
         }
-        // A client may repeat one sequence with ever new creation times.
+        // A client may repeat one sequence with ever new creation times. The marker of a withdrawn
+        // batch, a millisecond after its id, is no such repeat.
         let same = id.sequence..id.sequence + 1;
-        let cached = self.cache.results(id.client, same.clone(), 1);
-        Ok(!cached.map_or_else(|| read_results(batch, id.client, same, 1), Ok)?.is_empty())
+        let cached = self.cache.results(id.client, same.clone(), 2);
+        let found = cached.map_or_else(|| read_results(batch, id.client, same, 2), Ok)?;
+        Ok(found.iter().any(|it| it.created_ms != id.created_ms.saturating_add(1)))
     }
 
     /// Returns whether a result with this creation time counts in its client's share.

@@ -253,7 +253,8 @@ fn results_warning(
         *refusals.iter().max_by_key(|(_, refused)| refused.results)?;
     let keyspace = map.keyspace_by_id(KeyspaceId(keyspace)).map_or("unknown", |it| &it.name);
     let cause = match results {
-        0 => "other clients' results fill its table".to_owned(),
+        // So few are ordinary writes in flight.
+        0..100 => "other clients' results fill its table".to_owned(),
         _ => format!("that client has not released {results} results"),
     };
     Some(NodeProblem {

@@ -1,7 +1,7 @@
 //! Shares a group's dedup table among its clients, from the first entry that asks for it.
 //!
 //! A client may have as many results as the table has room left. One client that releases nothing
-//! thus gets half of the table, and nine such clients leave a tenth to all others.
+//! thus gets half of the table. The last tenth is kept for clients with few results.
 //!
 //! A write drops only a few released results, and their client may never write again. So the group
 //! lists the clients that have more, and every write drops some of theirs.
@@ -11,6 +11,9 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, BytesMut};
 
 use crate::wire::{Malformed, Reader};
+
+/// Results that a client may have in the last tenth of the table.
+pub(super) const SMALL_SHARE: u64 = 16;
 
 /// Time for which a refusal hides those of clients with fewer results. Clients retry each second.
 const REFUSAL_KEPT_MS: u64 = 10_000;
