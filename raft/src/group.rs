@@ -128,8 +128,7 @@ impl Group {
         spec: GroupSpec,
         context: Arc<HostContext>,
     ) -> Result<Arc<Self>, Error> {
-        let timing = context.timing;
-        let stop = context.stop.child_token();
+        let (timing, stop) = (context.timing, context.stop.child_token());
         let embargo = context.embargo(spec.restarted);
         let first_id = context.next_id_range();
         let (fs, slots) = (context.engines.fs(), context.snapshot_slots.clone());
