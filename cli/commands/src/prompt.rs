@@ -31,6 +31,17 @@ pub(crate) async fn confirm_name(
     confirm(name, "its name", what, next, mismatch, output).await
 }
 
+/// Asks the user to type the id of another cluster before a change that cannot be undone.
+pub(crate) async fn confirm_id(
+    id: &str,
+    what: &str,
+    next: &str,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mismatch = "nothing was changed: that is not the cluster's id";
+    confirm(id, "its id", what, next, mismatch, output).await
+}
+
 /// Asks the user to type `word` before a change that cannot be undone.
 pub(crate) async fn confirm_word(word: &str, what: &str, output: &Output) -> Result<(), Failure> {
     let mismatch = format!("nothing was changed: the answer is not {word:?}");

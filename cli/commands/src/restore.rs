@@ -112,6 +112,7 @@ fn options(args: &RestoreArgs, global: &Global) -> Result<Options, Failure> {
         lower_versions: args.lower_versions,
         with_grants: args.with_grants,
         accept_alive: args.accept_alive,
+        accept_lost: args.accept_lost,
         without_marker: args.without_marker,
         dry_run: args.dry_run,
     })

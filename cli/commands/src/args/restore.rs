@@ -73,8 +73,11 @@ pub struct RestoreArgs {
     /// Retire the cluster that this one continues without asking, even if it is alive
     #[arg(long)]
     pub accept_alive: bool,
-    /// Do not retire the cluster that this one continues. If it runs, both accept writes
+    /// Retire the cluster that this one continues without asking, unless it shows a sign of life
     #[arg(long, conflicts_with = "accept_alive")]
+    pub accept_lost: bool,
+    /// Do not retire the cluster that this one continues. If it runs, both accept writes
+    #[arg(long, conflicts_with_all = ["accept_alive", "accept_lost"])]
     pub without_marker: bool,
     /// Count what would change and show a few keys, without changing anything
     #[arg(long)]

@@ -67,6 +67,7 @@ pub(super) struct Options {
     pub(super) lower_versions: bool,
     pub(super) with_grants: bool,
     pub(super) accept_alive: bool,
+    pub(super) accept_lost: bool,
     pub(super) without_marker: bool,
     pub(super) dry_run: bool,
 }

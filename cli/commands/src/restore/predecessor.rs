@@ -8,12 +8,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_backup::delta::Series;
 use coracle_backup::location::Location;
 use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, Error, Keys, layout};
 use coracle_client::Client;
 
-use crate::backup::alive::Watch;
+use crate::backup::alive::{Watch, answer};
 use crate::backup::source;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
@@ -46,7 +47,7 @@ pub(super) struct Predecessor {
 
 impl Predecessor {
     /// Returns the cluster that this one continues, if the plan replaces it and its last series has
-    /// no marker. Fails if it is alive or may be, or if the bucket would not take the marker.
+    /// no marker that it heeds. Fails if it is or may be alive, or if the bucket would refuse one.
     pub(super) async fn find(
         client: &Client,
         plan: &Plan,
@@ -68,11 +69,20 @@ impl Predecessor {
         let bases = backup.bases.iter().filter(|it| it.cluster_id == map.continues);
         let last_base = bases.map(|it| (it.series.as_str(), it.version)).max();
         let Some((series, _)) = last_base.max(watch.series()) else { return Ok(None) };
-        if backup.markers.of(series).is_some() {
-            return Ok(None);
-        }
         // Older deltas prove nothing: the backup may have stopped being continuous.
         let (series, ends_with_base) = (series.to_owned(), last_base > watch.series());
+        match backup.markers.of(&series) {
+            Some(Ok(marker)) if may_be_ignored(marker) => {
+                // The watch skips a series that has a marker.
+                let deltas = Series::new(bucket.clone(), &series, keys.clone());
+                let newest = answer(deltas.newest()).await.map_err(|why| unknown(&why))?;
+                if last_base <= newest.map(|it| (series.as_str(), it.to)) {
+                    return Ok(None);
+                }
+            }
+            Some(_) => return Ok(None),
+            None => {}
+        }
         if !options.accept_alive {
             watch.check(IF_ALIVE, output).await.map_err(|why| unknown(&why))??;
         }
@@ -84,7 +94,7 @@ impl Predecessor {
         // The command need not have that right, and a leftover is harmless.
         let _ = bucket.delete(&probe).await;
         put.map_err(|error| unmarked(&error))?;
-        if ends_with_base && !options.accept_alive {
+        if ends_with_base && !options.accept_alive && !options.accept_lost {
             confirm(&map.continues, output).await?;
         }
         let watch = (!options.accept_alive).then_some(watch);
@@ -100,8 +110,9 @@ impl Predecessor {
         }
         let marker = Successor { confirmed, ..Successor::standby(own) };
         let put = || async {
-            if Successor::exists(&*bucket, &series).await? {
-                return Ok(());
+            match Successor::read(&*bucket, &series, &keys).await? {
+                Some(earlier) if !(confirmed && may_be_ignored(&earlier)) => return Ok(()),
+                _ => {}
             }
             marker.put(&*bucket, &series, &keys, crate::world::salt()).await
         };
@@ -114,16 +125,20 @@ impl Predecessor {
     }
 }
 
+/// Returns whether a cluster ignores the marker if its backup is not continuous, as that of a drill.
+fn may_be_ignored(marker: &Successor) -> bool {
+    !marker.confirmed && marker.recovery.is_none()
+}
+
 /// Asks before a cluster is retired of which nothing shows whether it is alive.
 async fn confirm(cluster_id: &str, output: &Output) -> Result<(), Failure> {
     let what = format!(
         "this retires cluster {cluster_id}, which may still be serving: its backup ends with a \
          base, and so shows no sign of life"
     );
-    let next = "if that cluster is lost, pass --accept-alive. For a drill or a copy, pass \
+    let next = "if that cluster is lost, pass --accept-lost. For a drill or a copy, pass \
                 --without-marker, and give no application this cluster's addresses";
-    let mismatch = "nothing was changed: that is not the cluster's id";
-    prompt::confirm_name(cluster_id, &printable(&what), next, mismatch, output).await
+    prompt::confirm_id(cluster_id, &printable(&what), next, output).await
 }
 
 fn unknown(why: &str) -> Failure {

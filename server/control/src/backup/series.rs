@@ -147,7 +147,7 @@ pub(super) fn successor(
     let (series, kept_upto, lost_before) =
         (entry.series(cluster_id), due.kept_upto, due.lost_before);
     let recovery = Some(Recovery { series, kept_upto, lost_before, lost });
-    Successor { recovery, ..Successor::standby(cluster_id) }
+    Successor { recovery, confirmed: true, ..Successor::standby(cluster_id) }
 }
 
 /// Returns the series that need a marker: the recorded ones, and the `listed` ones between them and
@@ -188,6 +188,10 @@ pub(super) fn judge(marker: &Successor, entry: &Entry, losses: &v1::Losses) -> V
             && due.is_none_or(|it| !it.series.is_empty());
         return if is_meant { Verdict::Superseded } else { Verdict::Harmless };
     };
+    // Release 0.6.0 did not watch such a backup, so its drills may have left a marker there.
+    if !marker.confirmed && !entry.settings.continuous && entry.settings.every_ms == 0 {
+        return Verdict::Harmless;
+    }
     let has_all = |all: &[u64], some: &[u64]| some.iter().all(|node| all.contains(node));
     let own_lost_before = losses.lost_before.max(due.map_or(0, |it| it.lost_before));
     if has_all(&losses.nodes, &recovery.lost) {

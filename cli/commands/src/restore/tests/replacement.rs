@@ -123,6 +123,7 @@ async fn a_cluster_retires_the_one_that_it_continues_unless_that_shows_a_sign_of
         ("--all", None, true, false),
         ("--all", Some(2), false, true),
         ("--all", Some(25), false, true),
+        ("--all --accept-lost", Some(2), false, true),
         ("--all --accept-alive", Some(2), true, false),
         ("--all --without-marker", Some(2), false, false),
         ("--all --dry-run", None, false, false),
@@ -160,17 +161,23 @@ async fn a_backup_that_ends_with_a_base_gets_its_marker_only_on_request() {
         fixture.add_base(3, users(1, "a"));
         let series = fixture.series(0);
         let marker = async || Successor::read(&*fixture.bucket, &series, &fixture.keys).await;
+        let drill = was_continuous.then(|| Successor::standby("drill"));
+        if let Some(drill) = &drill {
+            drill.put(&*fixture.bucket, &series, &fixture.keys, [1; 32]).await.unwrap();
+        }
+        tokio::time::pause();
         // At a terminal, it would ask.
         if !std::io::stdin().is_terminal() {
             let refusal = fixture.restore("--all").await.unwrap_err();
-            assert!(refusal.next.unwrap().contains("--accept-alive"));
+            assert!(refusal.next.unwrap().contains("--accept-lost"));
             assert!(fixture.fences.borrow().is_empty());
         }
         fixture.restore("--all --without-marker").await.unwrap();
-        assert_eq!(marker().await, Ok(None));
-        fixture.restore("--all --replace --accept-alive").await.unwrap();
+        assert_eq!(marker().await, Ok(drill));
+        fixture.restore("--all --replace --accept-lost").await.unwrap();
         assert!(marker().await.unwrap().unwrap().confirmed);
         fixture.restore("--all --replace").await.expect("it is marked");
+        tokio::time::resume();
     }
 }
 

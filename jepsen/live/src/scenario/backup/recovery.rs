@@ -33,7 +33,7 @@ pub(super) async fn recover(
     let clients = [("the old client", old.clone()), ("a new client", testbed.new_client()?)];
     let probers = Probers::start(&clients, testbed.cluster.client());
     form_cluster(testbed, cluster_id).await?;
-    let restore = format!("restore {source} --all --rate {RATE} --accept-alive");
+    let restore = format!("restore {source} --all --rate {RATE} --accept-lost");
     restore_under_kills(testbed, &restore).await?;
     let (refusals, problems) = probers.finish().await?;
     testbed.check(&format!("closed keyspaces served nothing ({refusals} refusals)"), &problems);

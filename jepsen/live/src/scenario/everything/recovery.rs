@@ -35,7 +35,7 @@ pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     replace_cluster(testbed).await?;
     let bucket = &testbed.extras.bucket;
     // The backup may end with that base.
-    let restore = format!("restore {bucket}/main --all --with-grants --accept-alive");
+    let restore = format!("restore {bucket}/main --all --with-grants --accept-lost");
     testbed.operator.run(&restore).await?;
     let differences = disallowed(&exactly(&before), &lasting_keys(testbed).await?);
     testbed.check(&format!("exactly the {} keys are back", before.len()), &differences);

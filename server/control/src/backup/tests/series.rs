@@ -324,15 +324,18 @@ async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
 
 #[tokio::test]
 async fn lost_nodes_with_only_a_base_heed_a_confirmed_marker_before_they_serve() {
-    for (confirmed, is_away, expected) in [
-        (true, false, ClusterRole::Retired),
-        (false, false, ClusterRole::Primary),
-        (true, true, ClusterRole::Primary),
+    let recovery = || Some(Recovery { lost: vec![1], ..Recovery::default() });
+    for (confirmed, recovery, is_away, expected) in [
+        (true, None, false, ClusterRole::Retired),
+        (false, None, false, ClusterRole::Primary),
+        (true, None, true, ClusterRole::Primary),
+        (true, recovery(), false, ClusterRole::Retired),
+        (false, recovery(), false, ClusterRole::Primary),
     ] {
         let (controller, nodes) = start().await;
         create(&controller, single()).await.unwrap();
         complete(&controller).await;
-        let marker = Successor { confirmed, ..Successor::standby("restored") };
+        let marker = Successor { confirmed, recovery, ..Successor::standby("restored") };
         put_marker(&nodes, &series_of(&controller, "main").await, &marker).await;
         nodes.buckets.set_unavailable(is_away);
         controller.plane.hold_requests();
