@@ -180,13 +180,38 @@ impl Access {
         keyspace: &str,
         prefix: impl Into<Bytes>,
     ) -> Result<ErasureRecorded, Error> {
-        let request =
-            v1::RecordErasureRequest { keyspace: keyspace.to_owned(), prefix: prefix.into() };
+        let (keyspace, prefix) = (keyspace.to_owned(), prefix.into());
+        let request = v1::RecordErasureRequest { keyspace, prefix, ..Default::default() };
+        Ok(ErasureRecorded::from_wire(self.send_erasure(&request).await?))
+    }
+
+    /// Lets the nodes delete the dead letters of an erased prefix, after its keys are deleted. It
+    /// needs no grant on the queues, but a finalized upgrade to release 0.7.0.
+    pub async fn erase_letters(
+        &self,
+        keyspace: &str,
+        prefix: impl Into<Bytes>,
+    ) -> Result<(), Error> {
+        let (keyspace, prefix, resume_token) = (keyspace.to_owned(), prefix.into(), Bytes::new());
+        let mut request =
+            v1::RecordErasureRequest { keyspace, prefix, letters: true, resume_token };
+        loop {
+            request.resume_token = self.send_erasure(&request).await?.resume_token;
+            if request.resume_token.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn send_erasure(
+        &self,
+        request: &v1::RecordErasureRequest,
+    ) -> Result<v1::RecordErasureResponse, Error> {
         let response = self.on_all_nodes(Effect::IdempotentChange, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().access().record_erasure(request).await }
         });
-        Ok(ErasureRecorded::from_wire(response.await?))
+        response.await
     }
 
     /// Fetches one page of the recorded erasures. `resume_token` is `None` at first, and then that

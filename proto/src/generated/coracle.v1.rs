@@ -9925,6 +9925,12 @@ pub struct RecordErasureRequest {
     /// The prefix; not empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
+    /// Whether to delete dead letters of the prefix, and record nothing. Needs active version 7.
+    #[prost(bool, tag = "3")]
+    pub letters: bool,
+    /// With `letters`, the previous response's token; empty at first.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub resume_token: ::prost::bytes::Bytes,
 }
 /// See AccessService.RecordErasure.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9936,10 +9942,16 @@ pub struct RecordErasureResponse {
     /// Nodes that did not answer, or are too old to forget.
     #[prost(uint64, repeated, tag = "2")]
     pub unreached_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// The time by which each backup of the keyspace's ring that is not continuous begins a base that
-    /// lists the erasure, in milliseconds since 1970; 0 if there is no such backup.
+    /// The time by which each scheduled backup of the keyspace's ring that is not continuous begins a
+    /// base that lists the erasure, in milliseconds since 1970; 0 if there is no such backup.
     #[prost(uint64, tag = "3")]
     pub bases_due_ms: u64,
+    /// The ring's backups with neither deltas nor a schedule. Only a new base gives them the erasure.
+    #[prost(string, repeated, tag = "4")]
+    pub unscheduled_backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With `letters`, the token for the next call; empty once all are deleted.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub resume_token: ::prost::bytes::Bytes,
 }
 /// See AccessService.ListErasures.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10242,8 +10254,8 @@ pub mod access_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AccessService", "GetUsage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it. The
-        /// node deletes its dead letters for a caller that may not.
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        /// Further calls with `letters` delete its dead letters.
         pub async fn record_erasure(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordErasureRequest>,
@@ -10339,8 +10351,8 @@ pub mod access_service_server {
             tonic::Response<super::GetUsageResponse>,
             tonic::Status,
         >;
-        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it. The
-        /// node deletes its dead letters for a caller that may not.
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        /// Further calls with `letters` delete its dead letters.
         async fn record_erasure(
             &self,
             request: tonic::Request<super::RecordErasureRequest>,
@@ -10827,7 +10839,7 @@ pub struct Backup {
     /// Whether the backup is encrypted.
     #[prost(bool, tag = "9")]
     pub encrypted: bool,
-    /// The time after which the backup is late, unless another base completes; 0 if none is due.
+    /// The time after which the backup is late, unless another base completes; 0 without a schedule.
     #[prost(uint64, tag = "10")]
     pub late_after_ms: u64,
     /// Its deltas; absent unless it is continuous.

@@ -129,7 +129,8 @@ impl AccessService for AccessApi {
     ) -> Result<Response<v1::RecordErasureResponse>, Status> {
         let caller = Caller::of(&request)?;
         let (rights, action) = (caller.rights()?, caller.action());
-        let v1::RecordErasureRequest { keyspace, prefix } = request.get_ref();
+        let v1::RecordErasureRequest { keyspace, prefix, letters, resume_token } =
+            request.get_ref();
         let keyspace = self.resolve(keyspace).await?;
         let (keyspace_name, keys) = (keyspace.name.as_str(), Keys::Prefix(prefix));
         let need = Need { role: Role::Admin, keyspace: keyspace.id, keyspace_name, keys };
@@ -141,16 +142,19 @@ impl AccessService for AccessApi {
         // The prefix often names a person, so the audit log gets only its hash, like the record.
         let hash = Sha256::of(prefix);
         let detail = format!("erase {} bytes with hash {hash} in {keyspace_name}", prefix.len());
+        if *letters {
+            let act = self.erase_letters(keyspace_name, prefix, resume_token.clone());
+            let resume_token = rights.audited(action, detail + ": dead letters", act).await?;
+            let response = v1::RecordErasureResponse { resume_token, ..Default::default() };
+            return Ok(Response::new(response));
+        }
         let erasure = v1::Erasure {
             keyspace: Some(keyspace.clone()),
             prefix_length: prefix.len() as u32,
             prefix_hash: Bytes::copy_from_slice(&hash.0),
             erased_at_ms: 0,
         };
-        let act = async {
-            let recorded = self.call(Kind::RecordErasure, &erasure, ALL_KEYSPACES).await?;
-            self.erase_letters(&rights, keyspace_name, prefix).await.map(|()| recorded)
-        };
+        let act = self.call(Kind::RecordErasure, &erasure, ALL_KEYSPACES);
         Ok(Response::new(rights.audited(action, detail, act).await?))
     }
 
@@ -202,25 +206,18 @@ impl AccessApi {
         Ok(v1::KeyspaceRef { name: name.to_owned(), id })
     }
 
-    /// Deletes the dead letters of an erased prefix, unless the caller may do so itself.
-    async fn erase_letters(&self, rights: &Rights, name: &str, prefix: &[u8]) -> Result<(), Fault> {
-        self.router.refresh(Instant::now() + CONTROLLER_TIMEOUT).await;
+    /// Deletes dead letters of an erased prefix from `start` on. Returns where to continue, which is
+    /// empty at the end.
+    async fn erase_letters(&self, name: &str, prefix: &[u8], start: Bytes) -> Result<Bytes, Fault> {
+        if start.is_empty() {
+            self.router.refresh(Instant::now() + CONTROLLER_TIMEOUT).await;
+        }
         let map = self.router.current_map()?;
         let Some(queues) = map.keyspace(name).and_then(|it| map.ring(it.ring).queues()) else {
-            return Ok(());
+            return Ok(Bytes::new());
         };
-        let may = |role| rights.passes(&Need { keyspace: queues.id.0, ..Need::cluster(role) });
-        if may(Role::Scan) && may(Role::Write) {
-            return Ok(());
-        }
-        letters::erase(&self.router, &queues.name, name, prefix).await.map_err(|mut fault| {
-            fault.message = format!(
-                "the erasure is recorded, but its dead letters are not all deleted ({}): erase \
-                 again, or let a principal with admin on * do so",
-                fault.message
-            );
-            fault
-        })
+        let next = letters::erase(&self.router, &queues.name, (name, prefix), start).await?;
+        Ok(next.unwrap_or_default())
     }
 
     async fn call<A: Message + Default>(

@@ -32,8 +32,10 @@ struct ErasedView {
     dead_letters: Option<u64>,
     /// `None` if no node reported how soon it forgets.
     gone_by_ms: Option<u64>,
-    /// `None` if all backups are continuous, and so know of the erasure within seconds.
+    /// `None` if each scheduled backup is continuous, and so knows of the erasure within seconds.
     bases_due_ms: Option<u64>,
+    /// The backups from which a restore brings the keys back.
+    unscheduled_backups: Vec<String>,
     unreached_nodes: Vec<NodeId>,
 }
 
@@ -76,6 +78,10 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     let deleted = deleted.map_err(incomplete)?;
     let (dead_letters, queues) =
         erase_letters(&client, &name, &prefix).await.map_err(incomplete)?;
+    if dead_letters.is_none() && wire.active_version >= formats::SAFE_DEFAULTS {
+        let erased = access.erase_letters(&name, prefix).await;
+        erased.map_err(|error| incomplete(letters_failure(&error)))?;
+    }
     let copies = map.keyspaces.iter().filter(|it| dead_letters != Some(0) && it.name == queues);
     let history = copies.map(|it| it.history).fold(keyspace.history, Duration::max);
     let view = ErasedView {
@@ -83,6 +89,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         dead_letters,
         gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, history),
         bases_due_ms: recorded.bases_due_ms,
+        unscheduled_backups: recorded.unscheduled_backups,
         unreached_nodes: recorded.unreached_nodes,
     };
     output.item("Erased", &view, || {
@@ -90,10 +97,15 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
         let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
         let bases = view.bases_due_ms.map(|at| {
-            format!("; backups leave them out after their next base, due by {}", timestamp(at))
+            format!("; scheduled backups leave them out from their base at {}", timestamp(at))
         });
         let (gone, bases) = (gone.unwrap_or_default(), bases.unwrap_or_default());
-        format!("{}{letters}{gone}{bases}", view.deleted.text())
+        let kept = view.unscheduled_backups.iter().map(|name| {
+            format!(
+                "\na restore of backup {name} brings them back until: coracle backup now {name}"
+            )
+        });
+        format!("{}{letters}{gone}{bases}{}", view.deleted.text(), kept.collect::<String>())
     })?;
     if dead_letters.is_none() && wire.active_version < formats::SAFE_DEFAULTS {
         let what = "until the upgrade is finalized, dead letters may keep the erased values";
@@ -110,7 +122,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
 }
 
 /// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them. The
-/// number is `None` if the caller may not: the node has then deleted them with the erasure's record.
+/// number is `None` if the caller may not, so that a node must delete them.
 async fn erase_letters(
     client: &Client,
     keyspace: &str,
@@ -127,13 +139,15 @@ async fn erase_letters(
     let store = client.keyspace(&queues).with_consistency(Consistency::Linearizable);
     match letters::erase(&store, |it| it.keyspace == keyspace && it.key.starts_with(prefix)).await {
         Ok(deleted) => Ok((Some(deleted), queues)),
-        Err(error) if error.kind() != ErrorKind::NotAllowed => {
-            Err(Failure::call("delete the dead letters", &error).next("rerun the command"))
-        }
+        Err(error) if error.kind() != ErrorKind::NotAllowed => Err(letters_failure(&error)),
         // A ring without subscriptions makes no letters.
         Err(_) if !ring.keyspaces.contains(&subscriptions) => Ok((Some(0), queues)),
         Err(_) => Ok((None, queues)),
     }
+}
+
+fn letters_failure(error: &coracle_client::Error) -> Failure {
+    Failure::call("delete the dead letters", error).next("rerun the command")
 }
 
 /// Returns the time by which values that are deleted now have left the disks.

@@ -71,9 +71,12 @@ pub struct ErasureRecorded {
     pub forget_after: Duration,
     /// Nodes that did not answer, or are too old to forget.
     pub unreached_nodes: Vec<NodeId>,
-    /// The time by which each backup that is not continuous begins a base that lists the erasure,
-    /// in milliseconds since 1970; `None` if the keyspace's ring has no such backup.
+    /// The time by which each scheduled backup that is not continuous begins a base that lists the
+    /// erasure, in milliseconds since 1970; `None` if the keyspace's ring has no such backup.
     pub bases_due_ms: Option<u64>,
+    /// The ring's backups with neither deltas nor a schedule. They lack the erasure until their next
+    /// base.
+    pub unscheduled_backups: Vec<String>,
 }
 
 /// An erased prefix. A key was erased if its first `prefix_length` bytes have `prefix_hash`.
@@ -173,6 +176,7 @@ impl ErasureRecorded {
         ErasureRecorded {
             forget_after: Duration::from_millis(response.forget_after_ms),
             unreached_nodes: response.unreached_nodes.into_iter().map(NodeId).collect(),
+            unscheduled_backups: response.unscheduled_backups,
             bases_due_ms: Some(response.bases_due_ms).filter(|ms| *ms != 0),
         }
     }

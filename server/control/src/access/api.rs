@@ -53,7 +53,7 @@ impl AccessControl {
                 encode(&v1::RecordErasureResponse {
                     forget_after_ms: nodes.iter().map(|it| it.forget_after_ms).max().unwrap_or(0),
                     unreached_nodes: silent.map(|node| node.node).collect(),
-                    bases_due_ms: 0,
+                    ..Default::default()
                 })
             }
             Some(Call::ListErasures(body)) => {

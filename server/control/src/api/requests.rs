@@ -34,8 +34,9 @@ impl Api<'_> {
         let answer = self.controller.access.handle_access_call(call.clone()).await?;
         let Some(AccessCall::RecordErasure(body)) = call.kind else { return Ok(answer) };
         let keyspace = decode::<v1::Erasure>(body)?.keyspace.unwrap_or_default();
-        let bases_due_ms = self.controller.backup.call_for_bases(keyspace.id).await?;
-        encode(&v1::RecordErasureResponse { bases_due_ms, ..decode(answer)? })
+        let (bases_due_ms, unscheduled_backups) =
+            self.controller.backup.call_for_bases(keyspace.id).await?;
+        encode(&v1::RecordErasureResponse { bases_due_ms, unscheduled_backups, ..decode(answer)? })
     }
 
     /// Answers a command for which [`is_request`] holds.

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::chain;
 use super::jobs::{self, BACKOFF_MS_MAX, Failure, same_backup};
 use super::plan::{self, Selection};
-use super::record::{Backups, ERASURE_INTERVAL_MS, Entry};
+use super::record::{Backups, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
 use crate::publisher::PUBLISH_TIMEOUT;
@@ -29,26 +29,25 @@ const SLEEP_MS_MAX: u64 = 10_000;
 const NEEDED_PAUSE_MS: u64 = 60_000;
 
 impl BackupControl {
-    /// Makes the backups of a keyspace's ring list an erasure that was just recorded. See
-    /// [`jobs::erased`].
-    pub(crate) async fn call_for_bases(&self, keyspace: u32) -> Result<u64, Fault> {
+    /// Makes the backups of a keyspace's ring list an erasure that was just recorded. Returns the
+    /// results of [`jobs::erased`] and [`jobs::unscheduled`].
+    pub(crate) async fn call_for_bases(&self, keyspace: u32) -> Result<(u64, Vec<String>), Fault> {
         let map = self.records.load().await?.map;
-        let keyspace = map.keyspaces.iter().find(|it| it.id == keyspace);
-        let Some(keyspace) = keyspace.filter(|_| map.active_version >= formats::SAFE_DEFAULTS)
-        else {
-            return Ok(0);
+        let Some(keyspace) = map.keyspaces.iter().find(|it| it.id == keyspace) else {
+            return Ok((0, Vec::new()));
         };
         let (ring, now_ms) = (rings::name(&map, keyspace.ring), self.records.now_ms());
-        self.change_backups(|backups| jobs::erased(backups, ring, now_ms)).await
+        let unscheduled = jobs::unscheduled(&*self.load_backups().await?, ring);
+        if map.active_version < formats::SAFE_DEFAULTS {
+            return Ok((0, unscheduled));
+        }
+        Ok((self.change_backups(|backups| jobs::erased(backups, ring, now_ms)).await?, unscheduled))
     }
 
     /// Waits until the schedule or an erasure calls for the next base, and starts it.
     pub(super) async fn start_scheduled_base(&self, entry: &Entry) -> Result<(), Fault> {
-        let interval_ms = match entry.settings.every_ms {
-            0 => ERASURE_INTERVAL_MS,
-            every_ms => every_ms,
-        };
-        self.sleep_until_ms(entry.next_base_ms().unwrap_or(0), interval_ms + BACKOFF_MS_MAX).await;
+        let ahead_ms_max = entry.settings.every_ms + BACKOFF_MS_MAX;
+        self.sleep_until_ms(entry.next_base_ms().unwrap_or(0), ahead_ms_max).await;
         self.start_next_base(entry).await
     }
 
@@ -175,11 +174,13 @@ impl BackupControl {
 
     /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would
     /// fill its own disk with each retry. A controller that lacks the others' key would blame them,
-    /// and write the base itself, unencrypted.
+    /// and write the base itself, unencrypted. An erasure calls for a base at a time when nobody
+    /// expects one, so the folder may not be mounted.
     async fn recheck_if_in_doubt(&self, entry: &Entry) -> Result<(), Failure> {
         let url = BucketUrl::parse(&entry.job.url).map_err(|it| Failure::new(it.to_string()))?;
         let lacks_key = entry.encrypted && self.uploader.keys().is_empty();
-        let is_in_doubt = lacks_key || (url.is_folder() && entry.failures > 0);
+        let may_lack_mount = entry.failures > 0 || entry.erasures.due_ms != 0;
+        let is_in_doubt = lacks_key || (url.is_folder() && may_lack_mount);
         if !is_in_doubt {
             return Ok(());
         }

@@ -250,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn a_base_that_an_erasure_calls_for_is_late_without_a_schedule_too() {
-        let mut backups = completed(0);
+    fn a_base_that_an_erasure_calls_for_is_late_before_the_scheduled_one() {
+        let mut backups = completed(24 * HOUR_MS);
         jobs::erased(&mut backups, "default", NOW);
         assert!(names(&backups, 3 * HOUR_MS).is_empty());
         let warning = warnings(&backups, &BTreeMap::new(), NOW + 4 * HOUR_MS).remove(0);

@@ -198,13 +198,22 @@ pub(super) fn start(entry: &mut Entry, id: u64, now_ms: u64) {
     }
 }
 
-/// Makes a base due in each backup of a ring that has no deltas to list an erasure. Returns the time
-/// by which all begin; 0 if there is no such backup.
+/// Returns the backups of a ring that get neither deltas nor bases unless an operator asks.
+pub(super) fn unscheduled(backups: &Backups, ring: &str) -> Vec<String> {
+    let all = backups.entries.values().filter(|it| !it.is_superseded()).map(|it| &it.settings);
+    let idle = all.filter(|it| ring_name(it) == ring && !it.continuous && it.every_ms == 0);
+    idle.map(|it| it.name.clone()).collect()
+}
+
+/// Makes a base due in each scheduled backup of a ring that has no deltas to list an erasure.
+/// Returns the time by which all begin; 0 if there is no such backup.
 pub(super) fn erased(backups: &mut Backups, ring: &str, now_ms: u64) -> u64 {
     let mut latest_ms = 0;
     for entry in backups.entries.values_mut().filter(|it| ring_name(&it.settings) == ring) {
         let has_base = entry.complete.is_some() || entry.job.state() == OperationState::Done;
-        if entry.settings.continuous || entry.is_superseded() || !(has_base || entry.writes()) {
+        // A further base would displace a snapshot that an operator has taken on purpose.
+        let takes_bases = entry.settings.every_ms > 0 && !entry.settings.continuous;
+        if !takes_bases || entry.is_superseded() || !(has_base || entry.writes()) {
             continue;
         }
         let (is_running, bases) = (entry.is_running(), &mut entry.erasures);

@@ -178,7 +178,7 @@ impl Entry {
         self.settings.continuous.then(status)
     }
 
-    /// Returns when the schedule or an erasure calls for the next base.
+    /// Returns when the schedule or an erasure calls for the next base; `None` without a schedule.
     pub(crate) fn next_base_ms(&self) -> Option<u64> {
         let peer::ErasureBases { due_ms, next_due_ms, .. } = self.erasures;
         let for_erasures = match self.job.state() {
@@ -186,18 +186,18 @@ impl Entry {
             v1::OperationState::Done => (due_ms != 0).then_some(due_ms),
             _ => (due_ms != 0).then(|| due_ms.max(self.job.ended_ms + ERASURE_RETRY_MS)),
         };
-        let scheduled = (self.settings.every_ms > 0).then_some(self.next_ms);
-        scheduled.into_iter().chain(for_erasures.filter(|_| !self.is_superseded())).min()
+        let for_erasures = for_erasures.filter(|_| !self.is_superseded()).unwrap_or(u64::MAX);
+        (self.settings.every_ms > 0).then_some(self.next_ms.min(for_erasures))
     }
 
-    /// Returns the time after which the backup is late; `None` if no base is due.
+    /// Returns the time after which the backup is late; `None` without a schedule.
     pub(crate) fn late_after_ms(&self) -> Option<u64> {
         let (since_ms, every_ms) =
             (self.base_ms().unwrap_or(self.created_ms), self.settings.every_ms);
         let scheduled = (every_ms > 0).then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS);
         let due_ms = self.erasures.due_ms;
         let for_erasures = (due_ms != 0).then_some(due_ms + ERASURE_INTERVAL_MS / 2);
-        scheduled.into_iter().chain(for_erasures).min().filter(|_| !self.is_superseded())
+        scheduled.map(|ms| ms.min(for_erasures.unwrap_or(ms))).filter(|_| !self.is_superseded())
     }
 
     /// Returns the backup as operators see it.

@@ -241,7 +241,13 @@ mod tests {
 
     #[test]
     fn a_thousand_erasures_share_a_base_and_a_running_one_does_not_count() {
-        let (mut backups, hour_ms) = (created(0), 3_600_000);
+        let mut snapshot = created(0);
+        assert_eq!(jobs::erased(&mut snapshot, "default", NOW), 0);
+        assert_eq!(snapshot, created(0));
+        assert_eq!(jobs::unscheduled(&snapshot, "default"), ["main"]);
+
+        let (mut backups, hour_ms) = (created(24 * 3_600_000), 3_600_000);
+        assert!(jobs::unscheduled(&backups, "default").is_empty());
         let finish = |backups: &mut Backups, job| {
             jobs::complete(backups, AttemptId { job, attempt: 1 }, &plan(), NOW);
             works(backups)[0]
@@ -252,7 +258,8 @@ mod tests {
         assert_eq!(finish(&mut backups, 7), Work::Schedule { after: 7, at_ms: soon_ms });
 
         jobs::start_next(&mut backups, 7, 8, soon_ms);
-        assert_eq!(finish(&mut backups, 8), Work::FollowVerifications);
+        let at_ms = soon_ms + 24 * hour_ms;
+        assert_eq!(finish(&mut backups, 8), Work::Schedule { after: 8, at_ms });
         let at_ms = soon_ms + 6 * hour_ms;
         for second in 0..1_000 {
             assert_eq!(jobs::erased(&mut backups, "default", soon_ms + second * 1_000), at_ms);
@@ -260,7 +267,7 @@ mod tests {
         let backups = Backups::from_proto(backups.to_proto(), Default::default(), 0).unwrap();
         assert_eq!(works(&backups)[0], Work::Schedule { after: 8, at_ms });
         let shown = backups.entries["main"].to_backup();
-        assert_eq!((shown.next_ms, shown.late_after_ms), (at_ms, at_ms + 3 * hour_ms));
+        assert_eq!(shown.next_ms, at_ms);
     }
 
     #[test]

@@ -142,8 +142,17 @@ async fn erase(cluster: &Cluster) {
         let push = wire::push("mail-failed", letter);
         node.call::<v1::PushResponse>("QueueService/Push", &push).await.unwrap();
     }
-    cluster.expect(CHECKOUT, &line, 0, &["the values leave the disks by 2"]).await;
     let tasks = v1::ScanRequest { keyspace: "queues".into(), ..wire::scan("mail-failed/due/") };
+    // Neither the record deletes a letter, nor a call that resumes after it.
+    for letters in [false, true] {
+        let (keyspace, prefix) = ("shop".to_owned(), bytes(ERASED));
+        let resume_token = bytes("mail-failed/e");
+        let request = v1::RecordErasureRequest { keyspace, prefix, letters, resume_token };
+        let (tenant, method) = (cluster.wire(0, CHECKOUT), "AccessService/RecordErasure");
+        tenant.call::<v1::RecordErasureResponse>(method, &request).await.unwrap();
+        assert_eq!(node.scan(&tasks).await.unwrap().len(), 2);
+    }
+    cluster.expect(CHECKOUT, &line, 0, &["the values leave the disks by 2"]).await;
     let [task] = node.scan(&tasks).await.unwrap().try_into().unwrap();
     let body = queue::decode(task.entry.unwrap().value).unwrap().body;
     assert_eq!(v1::FailedChange::decode(body).unwrap().key, "user/anna/name");

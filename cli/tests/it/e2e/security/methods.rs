@@ -407,7 +407,11 @@ fn access_cases() -> Vec<Case> {
         (Change::RevokeKey(key), ADMIN),
         (Change::SetAudit(audit), ADMIN),
     ];
-    let erasure = v1::RecordErasureRequest { keyspace: "shop".into(), prefix: "user/".into() };
+    let erasure = v1::RecordErasureRequest {
+        keyspace: "shop".into(),
+        prefix: "user/".into(),
+        ..Default::default()
+    };
     let mut cases = vec![
         case("GetPolicy", &(), MONITOR),
         case("Explain", &(), MONITOR),
