@@ -111,7 +111,7 @@ async fn restore_as_shown(site: &mut Site) {
     site.assert_closed("default").await;
     site.expect("queue create early", 8).await;
 
-    let restored = site.json(command("restoreCommand")).await;
+    let restored = site.json(&format!("{} --accept-lost", command("restoreCommand"))).await;
     assert_eq!(restored["keyspaces"], json!(["default", "users", "cache"]));
     assert_eq!(restored["restored"], DEFAULT + USERS + LARGE);
     assert_eq!(site.operation(&restored["operation"]).await["state"], "done");
