@@ -75,7 +75,8 @@ impl Story<'_> {
             Promotion::Failover => "--lost --accept-alive".to_owned(),
         };
         let (url, endpoints) = (&site.url, self.sites.endpoints(&site));
-        let line = format!("standby promote {url} {how} --to {to} --endpoints {endpoints}");
+        let line =
+            format!("standby promote {url} {how} --to {to} --accept-plain --endpoints {endpoints}");
         let is_sound = matches!(obstacle, None | Some(Obstacle::DeniedLater))
             && !self.standbys[at].may_be_ahead
             && !self.moments.has_damage();
@@ -137,7 +138,7 @@ impl Story<'_> {
         self.write_to(site)?;
         let (Site { name, url, id, .. }, endpoints) = (site, self.sites.endpoints(site));
         let line = format!("standby promote {url} --lost --to {BUCKET}/{name} --yes-i-mean {id}");
-        let line = format!("{line} --accept-alive --endpoints {endpoints}");
+        let line = format!("{line} --accept-alive --accept-plain --endpoints {endpoints}");
         let ended = self.operator.run(&line).await;
         if ended.is_err() {
             self.writers.remove(name);
