@@ -179,9 +179,7 @@ pub fn apply(
                     needs_neighbour = Some(Box::new(plan));
                     return Ok(Applied { replies, child, needs_neighbour });
                 }
-                (Ok(_), Some(neighbour)) => {
-                    merge::absorb(batch, state, &context, &plan, neighbour)?
-                }
+                (Ok(_), Some(other)) => merge::absorb(batch, state, &context, &plan, other)?,
                 (Err(refused), _) => Err(refused),
             };
             replies.push(context.reply(Outcome::Reshaped(result)));

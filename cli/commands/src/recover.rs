@@ -107,7 +107,12 @@ async fn carry_out(
         }
         phases::complete(admin, survey, &plan, phase, output).await?;
         if !in_turn.is_empty() {
-            plan = choose(&retake().await?, plan.ring, lost, crate::world::random_id().max(1))?;
+            let later = retake().await?;
+            if let Some(node) = survey.nodes.keys().find(|it| !later.nodes.contains_key(it)) {
+                let what = format!("n{node} has stopped answering, and may have the newest writes");
+                return Err(Failure::new(Exit::Unreachable, what).next("run the command again"));
+            }
+            plan = choose(&later, plan.ring, lost, crate::world::random_id().max(1))?;
             phases::complete(admin, survey, &plan, phase, output).await?;
         }
     }

@@ -318,7 +318,8 @@ impl LogBuilder {
         let timestamp = self.now_ms.saturating_add_signed(self.skew_ms) << 16;
         let index = self.log.len() as u64 + 1;
         // The upgrade is finalized within most histories, and some leaders learn of it late.
-        let active = if index > 12 && index % 5 > 0 { formats::NEWEST } else { formats::FIRST };
+        let is_new = index > 12 && !index.is_multiple_of(5);
+        let active = if is_new { formats::NEWEST } else { formats::FIRST };
         let entry = TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }
             .encode_at(active);
         self.log.push((self.term, index, Payload::Command(entry)));

@@ -188,7 +188,8 @@ impl Plan {
         let gone = self.map.nodes.iter().filter(|it| it.state() == NodeState::Gone);
         let lost: Vec<u64> = gone.map(|it| it.id).chain(self.proto.lost.clone()).collect();
         let is_down = |it: &v1::Shard| !self.replaces(it.id) && !may_have_majority(it, &lost);
-        if rings::shards(&self.map, ring).any(is_down) {
+        // The plan's own ring has been checked with the gone nodes that have returned.
+        if ring != self.proto.ring && rings::shards(&self.map, ring).any(is_down) {
             return None;
         }
         let lost_before = self.lost_before();

@@ -92,21 +92,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         unscheduled_backups: recorded.unscheduled_backups,
         unreached_nodes: recorded.unreached_nodes,
     };
-    output.item("Erased", &view, || {
-        let letters = dead_letters.filter(|it| *it > 0).map(|it| count_of(it, "dead letter"));
-        let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
-        let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
-        let bases = view.bases_due_ms.map(|at| {
-            format!("; scheduled backups leave them out from their base at {}", timestamp(at))
-        });
-        let (gone, bases) = (gone.unwrap_or_default(), bases.unwrap_or_default());
-        let kept = view.unscheduled_backups.iter().map(|name| {
-            format!(
-                "\na restore of backup {name} brings them back until: coracle backup now {name}"
-            )
-        });
-        format!("{}{letters}{gone}{bases}{}", view.deleted.text(), kept.collect::<String>())
-    })?;
+    output.item("Erased", &view, || text(&view))?;
     if dead_letters.is_none() && wire.active_version < formats::SAFE_DEFAULTS {
         let what = "until the upgrade is finalized, dead letters may keep the erased values";
         let next = "let a principal with admin on * rerun the command";
@@ -121,6 +107,20 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         "start or upgrade these nodes and rerun the command; wipe a disk only after \
          `coracle node gone` has accepted its node",
     ))
+}
+
+fn text(view: &ErasedView) -> String {
+    let letters = view.dead_letters.filter(|it| *it > 0).map(|it| count_of(it, "dead letter"));
+    let letters = letters.map(|it| format!(", and {it}")).unwrap_or_default();
+    let gone = view.gone_by_ms.map(|at| format!("; the values leave the disks by {}", day(at)));
+    let bases = view.bases_due_ms.map(|at| {
+        format!("; scheduled backups leave them out from their base at {}", timestamp(at))
+    });
+    let (gone, bases) = (gone.unwrap_or_default(), bases.unwrap_or_default());
+    let kept = view.unscheduled_backups.iter().map(|name| {
+        format!("\na restore of backup {name} brings them back until: coracle backup now {name}")
+    });
+    format!("{}{letters}{gone}{bases}{}", view.deleted.text(), kept.collect::<String>())
 }
 
 /// Deletes the dead letters of a prefix. Returns their number, and the keyspace that held them. The

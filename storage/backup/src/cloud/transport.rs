@@ -73,7 +73,12 @@ impl HttpService for Transport {
                 if let Ok(Some(answer)) = timeout(silence, copies.next()).await {
                     return answer;
                 }
-                silence *= 2;
+                // The link may have slowed down, and further copies would take it from the first.
+                if bytes >= MEASURED_BYTES_MIN {
+                    self.bytes_per_second.store(BYTES_PER_SECOND_MIN, Ordering::Relaxed);
+                }
+                let slowest = Duration::from_millis(bytes * 1_000 / BYTES_PER_SECOND_MIN);
+                silence = slowest.max(silence * 2);
             }
         })
     }
