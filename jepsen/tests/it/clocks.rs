@@ -13,6 +13,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::host::Host;
 use coracle_server_base::clock::Clock;
 use coracle_storage_env::fs::faulty::Loss;
+use coracle_storage_env::testing::until_within;
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
@@ -82,12 +83,8 @@ fn ahead_ms(cluster: &SimCluster, right: usize) -> i64 {
     clocks.map(|clock| HybridTime(clock).ms() as i64 - now_ms).max().expect("groups")
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 20 * SECOND;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        sleep(Duration::from_millis(20)).await;
-    }
+async fn until(what: &str, holds: impl FnMut() -> bool) {
+    until_within(what, 20 * SECOND, Duration::from_millis(20), holds).await;
 }
 
 async fn move_leaders_to_first(cluster: &SimCluster) {

@@ -18,6 +18,7 @@ use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
 use crate::clocks::{host, new_client, run};
+use crate::sick_nodes::until;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -72,14 +73,6 @@ async fn unequal(client: &Client, shard: ShardId) -> Vec<(NodeId, Verdict)> {
 fn warns(cluster: &SimCluster, at: usize) -> bool {
     let status = cluster.node(at).expect("it runs").status();
     status.warnings.iter().any(|warning| warning.name == "replicas_differ")
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 90 * SECOND;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Returns an import of 64 new keys into the default keyspace, at one version.

@@ -14,7 +14,8 @@ use coracle_raft::raft_status::RaftRole;
 use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
 use coracle_storage_env::fs::faulty::Loss;
-use tokio::time::{Instant, sleep};
+use coracle_storage_env::testing::until_within;
+use tokio::time::sleep;
 
 use crate::clocks::{assert_writable, host, led_by, new_client, run};
 
@@ -26,12 +27,8 @@ const AMPLE: u64 = 1 << 40;
 const NEARLY_FULL: u64 = 24 << 20;
 
 /// Polls long enough for nodes to settle and for sequential moves.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 90 * SECOND;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        sleep(SECOND / 10).await;
-    }
+pub(crate) async fn until(what: &str, holds: impl FnMut() -> bool) {
+    until_within(what, 90 * SECOND, SECOND / 10, holds).await;
 }
 
 fn held_by(cluster: &SimCluster, at: usize) -> usize {

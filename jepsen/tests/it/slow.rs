@@ -19,6 +19,7 @@ use coracle_jepsen_check::trace::{Detail, Trace, init_logging};
 use coracle_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use coracle_raft::group::Group;
 use coracle_storage_env::fs::faulty::Loss;
+use coracle_storage_env::testing::until_within;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -110,12 +111,8 @@ impl Scenario {
         self.replica(at).status().applied.map_or(0, |applied| applied.index)
     }
 
-    async fn until(&self, what: &str, within: Duration, mut holds: impl FnMut() -> bool) {
-        let deadline = Instant::now() + within;
-        while !holds() {
-            assert!(Instant::now() < deadline, "not within {within:?}: {what}");
-            sleep(POLL).await;
-        }
+    async fn until(&self, what: &str, within: Duration, holds: impl FnMut() -> bool) {
+        until_within(what, within, POLL, holds).await;
         self.say(what);
     }
 

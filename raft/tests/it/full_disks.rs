@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coracle_raft::error::GroupError;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing::until_within;
 use coracle_storage_env::{Fs, OpenMode};
 use tokio::time::Instant;
 
@@ -18,19 +19,12 @@ use crate::cluster::{SHARD, TestCluster};
 const LOG_BYTES: u64 = 8 << 20;
 /// Long enough for the leader to give up on a follower, too short for a slow one to catch up.
 const PURGED_MAX: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(20);
 
 async fn write(cluster: &mut TestCluster, rounds: std::ops::Range<u32>, bytes: usize) {
     let filling = "x".repeat(bytes);
     for n in rounds {
         cluster.put(&format!("k{}", n % 20), &format!("{n}{filling}")).await;
-    }
-}
-
-async fn until(what: &str, within: Duration, holds: impl Fn() -> bool) {
-    let until = Instant::now() + within;
-    while !holds() {
-        assert!(Instant::now() < until, "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -59,7 +53,8 @@ async fn full_follower_blocks_no_writes_and_recovers() {
     // With free space again, the follower completes the majority while another node is down.
     disk.set_capacity(1 << 40);
     let all = applied(&cluster, leader);
-    until("the node catches up", Duration::from_secs(20), || applied(&cluster, full) >= all).await;
+    let has_all = || applied(&cluster, full) >= all;
+    until_within("the node catches up", Duration::from_secs(20), POLL, has_all).await;
     let third = cluster.nodes.keys().find(|id| **id != full && **id != leader);
     let third = *third.expect("three nodes");
     cluster.stop(third).await;
@@ -136,11 +131,11 @@ async fn slow_follower_does_not_block_log_purging() {
     while host.log_stats().bytes_on_disk > 2 * LOG_BYTES {
         let (log, status, lags) = (host.log_stats(), group.status(), group.lags());
         assert!(Instant::now() < end, "the log is not purged: {log:?}, {status:?}, {lags:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL).await;
     }
     disk.set_capacity(1 << 40);
     let all = applied(&cluster, leader);
-    until("the follower catches up by snapshot", Duration::from_secs(30), || {
+    until_within("the follower catches up by snapshot", Duration::from_secs(30), POLL, || {
         applied(&cluster, slow) >= all
     })
     .await;
@@ -163,7 +158,7 @@ async fn reads_work_after_a_restart_with_all_disks_full() {
             None => false,
         };
         refused = if written { 0 } else { refused + 1 };
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL).await;
     }
     let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     for node in &nodes {

@@ -15,6 +15,7 @@ use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::fs::Fs;
+pub(crate) use coracle_storage_env::testing::until;
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};
@@ -24,14 +25,6 @@ pub(crate) const FOURTH: NodeId = NodeId(4);
 
 pub(crate) fn soon() -> Instant {
     Instant::now() + Duration::from_secs(5)
-}
-
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 impl TestCluster {

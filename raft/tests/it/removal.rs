@@ -23,6 +23,7 @@ use coracle_storage::{Error, LogOptions, ReplicaId};
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::{FaultyFs, FsOp};
+use coracle_storage_env::testing::until;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -209,14 +210,6 @@ impl Harness {
 
 fn dir(replica: u64) -> PathBuf {
     PathBuf::from(format!("/shards/{replica:016x}"))
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -23,6 +23,7 @@ use coracle_server_base::net::RealNet;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::testing::eventually;
 use coracle_storage_env::{Fs, RealExec, Space};
 use parking_lot::Mutex;
 use prost::Message;
@@ -37,6 +38,7 @@ pub(crate) const URL: &str = "s3://bucket/prod/main";
 /// Not the node's own directory, which its controller manages.
 pub(crate) const DIR: &str = "/uploads";
 const LONG: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(5);
 
 pub(crate) fn node_parts(files: &FaultyFs, extra: &[(&str, &str)]) -> NodeParts {
     let set = [
@@ -68,14 +70,7 @@ pub(crate) fn key(byte: u8) -> Keys {
 
 /// Polls until `find` returns a value.
 pub(crate) async fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + LONG;
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually(LONG, POLL, async || find().ok_or(what)).await
 }
 
 /// A single node, with the buckets that receive its backups.
@@ -103,12 +98,9 @@ impl BackupCluster {
         let endpoint = Endpoint::from_shared(format!("http://{}", node.addresses().client));
         let channel = endpoint.unwrap().connect().await.unwrap();
         let init = v1::InitRequest { shards: 1, replicas: 1, nodes: 1, ..Default::default() };
-        let deadline = Instant::now() + LONG;
+        let mut admin = AdminServiceClient::new(channel.clone());
         // The node installs its admin service shortly after it listens.
-        while let Err(status) = AdminServiceClient::new(channel.clone()).init(init.clone()).await {
-            assert!(Instant::now() < deadline, "{status}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually(LONG, POLL, async || admin.init(init.clone()).await).await;
         let kv = KvServiceClient::new(channel);
         BackupCluster { node, files, buckets: Arc::default(), space: Arc::default(), kv }
     }
@@ -220,15 +212,11 @@ impl Process {
         upload: &peer::Upload,
         passes: impl Fn(&UploadStatus) -> bool,
     ) -> UploadStatus {
-        let deadline = Instant::now() + LONG;
-        loop {
+        eventually(LONG, POLL, async || {
             let status = self.update(std::slice::from_ref(upload)).remove(0);
-            if passes(&status) {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "{status:?}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            if passes(&status) { Ok(status) } else { Err(format!("{status:?}")) }
+        })
+        .await
     }
 
     pub(crate) async fn stop(self) {

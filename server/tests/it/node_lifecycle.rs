@@ -18,6 +18,7 @@ use coracle_server_base::identity::Locking;
 use coracle_server_base::net::{QUIET_PORTS, RealNet, free_addresses};
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::testing::{self, eventually};
 use coracle_storage_env::{Fs, RealExec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -103,15 +104,11 @@ impl Machine {
 
     /// Polls a path until the body contains `holds`; returns the status.
     async fn until(&self, path: &str, holds: &str) -> String {
-        let deadline = Instant::now() + LONG;
-        loop {
-            let answer = self.ask(path).await;
-            match answer {
-                Some((status, body)) if body.contains(holds) => return status,
-                _ => assert!(Instant::now() < deadline, "{path}: not {holds:?} but {answer:?}"),
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually(LONG, Duration::from_millis(5), async || match self.ask(path).await {
+            Some((status, body)) if body.contains(holds) => Ok(status),
+            answer => Err(format!("{path}: not {holds:?} but {answer:?}")),
+        })
+        .await
     }
 }
 
@@ -240,18 +237,11 @@ async fn log_waiting_for_disk_space_stays_live() {
     let machine = Machine::new();
     let node = machine.start().await;
     let host = node.host().unwrap();
-    let until = async |is_healthy| {
-        let deadline = Instant::now() + LONG;
-        while host.healthy() != is_healthy {
-            assert!(Instant::now() < deadline, "timed out after {LONG:?}: healthy {is_healthy}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
     machine.files.fail_writes_as_full(u64::MAX);
-    until(false).await;
+    testing::until("the host is unhealthy", || !host.healthy()).await;
     assert_eq!(machine.until("/livez", "").await, OK);
     machine.files.fail_writes_as_full(0);
-    until(true).await;
+    testing::until("the host is healthy", || host.healthy()).await;
     node.stop().await;
 }
 

@@ -10,7 +10,7 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
 use coracle_proto::v1::{self, RecoveryPhase};
 use coracle_server::node::Node;
-use tokio::time::{Instant, sleep};
+use coracle_storage_env::testing;
 
 use crate::node_pods::Pods;
 use crate::service_harness::{get, put};
@@ -34,15 +34,8 @@ struct Cluster {
 }
 
 /// Polls until `attempt` succeeds, and fails with its last error.
-pub(crate) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + LONG;
-    loop {
-        match attempt().await {
-            Ok(value) => return value,
-            Err(why) => assert!(Instant::now() < deadline, "{why}"),
-        }
-        sleep(POLL).await;
-    }
+pub(crate) async fn eventually<T>(attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
+    testing::eventually(LONG, POLL, attempt).await
 }
 
 pub(crate) fn ensure(holds: bool, why: String) -> Result<(), String> {

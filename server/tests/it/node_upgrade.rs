@@ -18,7 +18,7 @@ use coracle_server::node::Node;
 use coracle_server_base::release::Release;
 use coracle_storage_env::Fs;
 use coracle_storage_env::fs::read_file;
-use tokio::time::Instant;
+use coracle_storage_env::testing::eventually;
 use tonic::transport::Channel;
 
 use crate::backup_harness::until;
@@ -66,17 +66,14 @@ async fn expect_active(node: &Node, version: u32) {
 
 /// Repeats finalizing until its result passes the test, since nodes reconnect in the background.
 async fn finalize_until(pods: &Pods, passes: impl Fn(&Result<u32, Fault>) -> bool) {
-    let (mut admin, deadline) = (admin(pods).await, Instant::now() + LONG);
-    loop {
+    let mut admin = admin(pods).await;
+    eventually(LONG, Duration::from_millis(20), async || {
         let result = admin.finalize_upgrade(v1::FinalizeUpgradeRequest::default()).await;
         let result = result.map(|response| response.into_inner().active_version);
         let result = result.map_err(|status| Fault::from_status(&status));
-        if passes(&result) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{result:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if passes(&result) { Ok(()) } else { Err(format!("{result:?}")) }
+    })
+    .await;
 }
 
 async fn expect_refusal(pods: &Pods, part: &str) {

@@ -16,6 +16,7 @@ use coracle_server_base::net::{Listener, Net};
 use coracle_server_security::tls::Tls;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::exec::RealExec;
+use coracle_storage_env::testing::until_within;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -245,12 +246,8 @@ pub(crate) async fn cluster(net: &MemoryNet, count: u64) -> Vec<Node> {
 }
 
 /// Polls until the condition holds.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+pub(crate) async fn until(what: &str, holds: impl FnMut() -> bool) {
+    until_within(what, LONG, Duration::from_millis(1), holds).await;
 }
 
 pub(crate) fn unreachable(answer: Result<Bytes, TransportError>) -> String {

@@ -1,12 +1,13 @@
-//! Provides executors and a clock for tests, most of which run on tokio's paused clock. The test
-//! pauses it, with `#[tokio::test(start_paused = true)]`.
+//! Provides executors, a clock and polling for tests, most of which run on tokio's paused clock.
+//! The test pauses it, with `#[tokio::test(start_paused = true)]`.
 //!
 //! That clock advances only while all tasks wait, so a loop that polls must sleep.
 
 #![allow(clippy::disallowed_methods, reason = "this implements the env")]
 
 use std::cell::RefCell;
-use std::panic::resume_unwind;
+use std::fmt::Display;
+use std::panic::{Location, resume_unwind};
 use std::sync::{Arc, LazyLock, mpsc};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,6 +33,46 @@ pub fn now_ms() -> u64 {
     // A clock that was paused before the first call is behind `start`.
     let time = since_1970 + now.duration_since(start) - start.duration_since(now);
     time.as_millis() as u64
+}
+
+/// Polls every 10 ms until the condition holds. Panics after 30 s.
+#[track_caller]
+pub fn until(what: &str, holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    until_within(what, Duration::from_secs(30), Duration::from_millis(10), holds)
+}
+
+/// Polls until the condition holds. Panics after `limit`, with `what` and the caller's line.
+#[track_caller]
+pub fn until_within(
+    what: &str,
+    limit: Duration,
+    pause: Duration,
+    mut holds: impl FnMut() -> bool,
+) -> impl Future<Output = ()> {
+    let caller = Location::caller();
+    async move {
+        let deadline = Instant::now() + limit;
+        while !holds() {
+            assert!(Instant::now() < deadline, "timed out after {limit:?} at {caller}: {what}");
+            sleep(pause).await;
+        }
+    }
+}
+
+/// Repeats `attempt` until it succeeds. Panics after `limit`, with the last error.
+pub async fn eventually<T, E: Display>(
+    limit: Duration,
+    pause: Duration,
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    let deadline = Instant::now() + limit;
+    loop {
+        match attempt().await {
+            Ok(value) => return value,
+            Err(why) => assert!(Instant::now() < deadline, "timed out after {limit:?}: {why}"),
+        }
+        sleep(pause).await;
+    }
 }
 
 /// An executor that runs all work as tasks of the current runtime. By default, work takes no

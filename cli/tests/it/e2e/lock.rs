@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use super::Fixture;
+use super::{Fixture, until};
 use crate::offline::{coracle, text};
 
 /// Time for any one step, on a slow machine.
@@ -48,27 +48,16 @@ fn pid_of(child: &Child) -> Pid {
     Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap()).unwrap()
 }
 
-async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let polling = async {
-        loop {
-            match probe() {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    timeout(LIMIT, polling).await.unwrap_or_else(|_| panic!("timed out: {what}"))
-}
-
 /// Waits for the process id in a file of the script's directory.
 async fn pid_in(bench: &Fixture, file: &str) -> Pid {
     let path = bench.home.path().join(file);
     let read = || std::fs::read_to_string(&path).ok()?.strip_suffix('\n')?.parse::<i32>().ok();
-    Pid::from_raw(until(file, read).await).unwrap()
+    until(file, LIMIT, async || read().is_some()).await;
+    Pid::from_raw(read().unwrap()).unwrap()
 }
 
 async fn until_exists(bench: &Fixture, file: &str) {
-    until(file, || bench.home.path().join(file).exists().then_some(())).await;
+    until(file, LIMIT, async || bench.home.path().join(file).exists()).await;
 }
 
 fn is_alive(pid: Pid) -> bool {
@@ -200,8 +189,8 @@ async fn no_process_outlives_a_lost_lock_or_a_killed_holder() {
                     bench.expect(&["delete", "job"], 0).await;
                 }
                 _ => {
-                    let has_left = || rustix::process::getpgid(Some(holder)) == Ok(holder);
-                    until("the holder leaves the group", || has_left().then_some(())).await;
+                    let has_left = async || rustix::process::getpgid(Some(holder)) == Ok(holder);
+                    until("the holder leaves the group", LIMIT, has_left).await;
                     kill_process_group(pid_of(&job), Signal::STOP).unwrap();
                     until_renewed(&bench).await;
                     kill_process_group(pid_of(&job), Signal::KILL).unwrap();

@@ -557,15 +557,8 @@ async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
 
 /// Polls until the condition holds.
 #[track_caller]
-pub(crate) fn until(mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    let (deadline, caller) =
-        (Instant::now() + Duration::from_secs(20), std::panic::Location::caller());
-    async move {
-        while !holds() {
-            assert!(Instant::now() < deadline, "timed out waiting for the condition at {caller}");
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    }
+pub(crate) fn until(holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    testing::until_within("the condition", Duration::from_secs(20), Duration::from_millis(2), holds)
 }
 
 /// Advances all timers of a test in real time. Requires a single-threaded runtime.

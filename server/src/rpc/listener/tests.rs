@@ -9,6 +9,7 @@ use axum::middleware::{Next, from_fn};
 use coracle_server_base::net::{Net, RealNet};
 use coracle_storage_env::RealFs;
 use coracle_storage_env::exec::RealExec;
+use coracle_storage_env::testing::until;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, WriteHalf};
@@ -202,20 +203,12 @@ async fn a_small_response_takes_one_write_and_a_large_one_two() {
     assert_eq!([writes_of(1_000).await, writes_of(10_000).await], [1, 2]);
 }
 
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
 #[tokio::test]
 async fn aged_connection_closes_after_its_call_completes() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::from_millis(400)).await;
     let mut client = HealthClient::new(server.channel());
     client.check(HealthCheckRequest::default()).await.expect("the call outlives the age limit");
-    wait_until("the connection is closed", || server.handle.is_empty()).await;
+    until("the connection is closed", || server.handle.is_empty()).await;
 }
 
 #[tokio::test]
@@ -223,7 +216,7 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     let server = server(8, None, Duration::from_millis(300)).await;
     let mut client = HealthClient::new(server.channel());
     let end = async {
-        wait_until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
+        until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
         server.closing.cancel();
         let deadline = Instant::now() + LONG;
         while RealNet.connect(&server.address).await.is_ok() {
@@ -232,7 +225,7 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     };
     let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
     answer.expect("the call in flight completes");
-    wait_until("all connections are closed", || server.handle.is_empty()).await;
+    until("all connections are closed", || server.handle.is_empty()).await;
 }
 
 #[test]

@@ -9,9 +9,9 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Reason;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::{size, testing};
+use coracle_storage_env::testing::eventually;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, sleep};
 
 use super::{member, start_with};
 use crate::agent::RECONCILE_INTERVAL;
@@ -83,11 +83,8 @@ async fn start_large() -> (Leader, Arc<Fleet>) {
 }
 
 async fn until(what: &str, is_met: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_met().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(RECONCILE_INTERVAL).await;
-    }
+    let attempt = async || is_met().await.then_some(()).ok_or(what);
+    eventually(Duration::from_secs(60), RECONCILE_INTERVAL, attempt).await;
 }
 
 #[tokio::test]
