@@ -50,10 +50,11 @@
 //! # }
 //! ```
 //!
-//! Splits, merges, moves and batches over several entities complete instantly, so no key is ever
-//! locked. Such a batch is aborted while one of its shards has no leader. Full disks, clock skew
-//! and the limit on versions that an atomic delete-range examines are not modelled. To test those,
-//! use a real cluster: `coracle demo`.
+//! Splits, merges and batches over several entities complete instantly, so no key is ever locked.
+//! Such a batch is aborted while one of its shards has no leader. Full disks, clock skew and the
+//! limit on versions that an atomic delete-range examines are not modelled. Admin calls that plan,
+//! move replicas, change nodes or undo an operation fail as unsupported. To test those, use a real
+//! cluster: `coracle demo`.
 //!
 //! Watches, snapshots and waits for a task follow the state of nodes and shards. They are not
 //! counted as requests, and ignore the delays, losses and scripts of requests.
@@ -90,7 +91,6 @@ mod commit;
 mod range;
 mod queue;
 mod admin;
-mod operations;
 mod reshape;
 mod watch;
 mod services;

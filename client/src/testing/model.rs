@@ -62,8 +62,8 @@ pub(super) struct Model {
     advanced: Duration,
     pub(super) forwarded: u64,
     pub(super) duplicates: u64,
-    /// Admin operations and balancer settings.
-    pub(super) admin: AdminState,
+    /// The splits and merges, oldest first.
+    pub(super) operations: Vec<v1::ClusterOperation>,
 }
 
 /// One version of a key.
@@ -81,36 +81,6 @@ pub(super) struct KeyVersion {
 pub(super) struct KeyLocation {
     pub(super) keyspace: KeyspaceId,
     pub(super) shard: ShardId,
-}
-
-/// Recorded operations and balancer settings.
-pub(super) struct AdminState {
-    /// Ended operations, oldest first.
-    pub(super) operations: Vec<v1::ClusterOperation>,
-    pub(super) last_id: u64,
-    pub(super) moves_at_a_time: u32,
-    pub(super) down_after_ms: u64,
-    pub(super) disk_fill_max: u32,
-    pub(super) threshold: u32,
-    pub(super) split_bytes: u64,
-    pub(super) split_load: u64,
-    pub(super) split_pause_ms: u64,
-}
-
-impl Default for AdminState {
-    fn default() -> AdminState {
-        AdminState {
-            operations: Vec::new(),
-            last_id: 0,
-            moves_at_a_time: 2,
-            down_after_ms: 300_000,
-            disk_fill_max: 850,
-            threshold: 0,
-            split_bytes: 64 << 30,
-            split_load: 2_000,
-            split_pause_ms: 5_000,
-        }
-    }
 }
 
 impl KeyVersion {
@@ -153,7 +123,7 @@ impl Model {
             advanced: Duration::ZERO,
             forwarded: 0,
             duplicates: 0,
-            admin: AdminState::default(),
+            operations: Vec::new(),
         }
     }
 

@@ -116,6 +116,28 @@ impl Model {
         Ok(response)
     }
 
+    /// Lists the operation `id`, or all of them for 0, newest first.
+    pub(super) fn list_operations(&self, id: u64) -> Result<v1::ListOperationsResponse, Fault> {
+        self.check_initialized()?;
+        let matching = self.operations.iter().rev().filter(|it| id == 0 || it.id == id);
+        let operations = matching.cloned().collect();
+        Ok(v1::ListOperationsResponse { operations, ..Default::default() })
+    }
+
+    /// Records a completed operation under a new id.
+    fn record(&mut self, operation: v1::ClusterOperation) -> v1::ClusterOperation {
+        let now = self.now_ms();
+        let operation = v1::ClusterOperation {
+            id: self.operations.len() as u64 + 1,
+            state: v1::OperationState::Done.into(),
+            began_ms: now,
+            ended_ms: now,
+            ..operation
+        };
+        self.operations.push(operation.clone());
+        operation
+    }
+
     /// Returns a data shard and its index in the map.
     fn shard_on_ring(&self, id: u64) -> Result<(v1::Shard, usize), Fault> {
         let map = self.wire_map();

@@ -446,42 +446,30 @@ impl AdminService for FakeNode {
 
     async fn plan_rebalance(
         &self,
-        request: Request<v1::PlanRebalanceRequest>,
+        _: Request<v1::PlanRebalanceRequest>,
     ) -> Result<Response<v1::PlanRebalanceResponse>, Status> {
-        let v1::PlanRebalanceRequest { moves_max, weights, .. } = request.into_inner();
-        if !weights.is_empty() {
-            let message = "the fake cluster does not plan with weights";
-            return Err(Fault::new(Reason::Unsupported, message).to_status());
-        }
-        let plan = self.cluster.state.lock().model.plan_rebalance(moves_max)?;
-        Ok(Response::new(v1::PlanRebalanceResponse { plan: Some(plan) }))
+        Err(no_planner())
     }
 
     async fn start_rebalance(
         &self,
-        request: Request<v1::StartRebalanceRequest>,
+        _: Request<v1::StartRebalanceRequest>,
     ) -> Result<Response<v1::StartRebalanceResponse>, Status> {
-        let plan = request.into_inner().plan.unwrap_or_default();
-        let operation = self.cluster.change(|model| model.start_rebalance(&plan))?;
-        Ok(Response::new(v1::StartRebalanceResponse { operation: Some(operation) }))
+        Err(no_planner())
     }
 
     async fn move_replica(
         &self,
-        request: Request<v1::MoveReplicaRequest>,
+        _: Request<v1::MoveReplicaRequest>,
     ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
-        let request = request.into_inner();
-        let operation = self.cluster.change(|model| model.move_replica(&request))?;
-        Ok(Response::new(v1::MoveReplicaResponse { operation: Some(operation) }))
+        Err(no_planner())
     }
 
     async fn set_node_state(
         &self,
-        request: Request<v1::SetNodeStateRequest>,
+        _: Request<v1::SetNodeStateRequest>,
     ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
-        let request = request.into_inner();
-        let result = self.cluster.change(|model| model.set_node_state(&request));
-        Ok(Response::new(result?))
+        Err(no_planner())
     }
 
     async fn list_operations(
@@ -495,11 +483,9 @@ impl AdminService for FakeNode {
 
     async fn control_operation(
         &self,
-        request: Request<v1::ControlOperationRequest>,
+        _: Request<v1::ControlOperationRequest>,
     ) -> Result<Response<v1::ControlOperationResponse>, Status> {
-        let request = request.into_inner();
-        let operation = self.cluster.change(|model| model.control_operation(&request))?;
-        Ok(Response::new(v1::ControlOperationResponse { operation: Some(operation), job: None }))
+        Err(no_planner())
     }
 
     async fn split_shard(
@@ -520,11 +506,9 @@ impl AdminService for FakeNode {
 
     async fn add_node(
         &self,
-        request: Request<v1::AddNodeRequest>,
+        _: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
-        let address = request.into_inner().peer_address;
-        let node = self.cluster.state.lock().model.node_at(&address)?;
-        Ok(Response::new(v1::AddNodeResponse { node: Some(node) }))
+        Err(no_planner())
     }
 
     async fn set_ring(
@@ -557,11 +541,9 @@ impl AdminService for FakeNode {
 
     async fn set_node_weight(
         &self,
-        request: Request<v1::SetNodeWeightRequest>,
+        _: Request<v1::SetNodeWeightRequest>,
     ) -> Result<Response<v1::SetNodeWeightResponse>, Status> {
-        let request = request.into_inner();
-        let node = self.cluster.change(|model| model.set_node_weight(&request))?;
-        Ok(Response::new(v1::SetNodeWeightResponse { node: Some(node) }))
+        Err(no_planner())
     }
 
     async fn get_upgrade(
@@ -597,11 +579,9 @@ impl AdminService for FakeNode {
 
     async fn set_balancing(
         &self,
-        request: Request<v1::SetBalancingRequest>,
+        _: Request<v1::SetBalancingRequest>,
     ) -> Result<Response<v1::SetBalancingResponse>, Status> {
-        let request = request.into_inner();
-        let balancing = self.cluster.change(|model| model.set_balancing(&request))?;
-        Ok(Response::new(v1::SetBalancingResponse { balancing: Some(balancing) }))
+        Err(no_planner())
     }
 
     async fn inject_fault(
@@ -611,4 +591,10 @@ impl AdminService for FakeNode {
         Err(Fault::new(Reason::NotAllowed, "this server was not started with test.fault_injection")
             .to_status())
     }
+}
+
+/// Refuses a call that needs the server's planner.
+fn no_planner() -> Status {
+    let message = "the in-memory cluster has no planner: use a real one, such as `coracle demo`";
+    Fault::new(Reason::Unsupported, message).to_status()
 }

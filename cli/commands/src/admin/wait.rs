@@ -171,8 +171,9 @@ pub(super) async fn operation(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use coracle_client::ShardId;
+    use coracle_client::admin::SplitAt;
     use coracle_client::testing::FakeCluster;
-    use coracle_client::{NodeId, ShardId};
 
     use super::*;
     use crate::args::Cli;
@@ -235,16 +236,17 @@ mod tests {
     #[tokio::test]
     async fn operation_is_reported_once_and_unknown_id_fails() {
         let (global, output) = global(&[]);
-        let cluster = FakeCluster::shape().nodes(4).spares(1).start();
+        let cluster = FakeCluster::start();
         let client = cluster.client().await;
         let admin = client.admin();
-        let moved = admin.move_replica(ShardId(1), NodeId(1), NodeId(4)).await.unwrap();
+        let begun = admin.split_shard(ShardId(1), SplitAt::Size, false).await.unwrap();
+        let split = begun.operation.unwrap();
         let mut seen = Vec::new();
-        let ended = operation(&client, moved.id, &global, &output, |it| {
+        let ended = operation(&client, split.id, &global, &output, |it| {
             seen.push(it.state);
             Ok(())
         });
-        assert_eq!(ended.await.unwrap(), moved);
+        assert_eq!(ended.await.unwrap(), split);
         assert_eq!(seen, [OperationState::Done]);
         let none = operation(&client, OperationId(9), &global, &output, |_| Ok(())).await;
         assert!(none.unwrap_err().what.contains("no operation 9"));
