@@ -83,15 +83,12 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Write a value
-    #[command(
-        alias = "set",
-        after_help = "Examples:\n  \
+    #[command(after_help = "Examples:\n  \
         coracle put hello world\n  \
         coracle put photo --value-file cat.jpg --ttl 1h\n  \
         date | coracle put now --value-file -\n  \
         coracle put --literal -- \"$key\" \"$value\"\n  \
-        coracle put lock/a me --if-absent"
-    )]
+        coracle put lock/a me --if-absent")]
     Put(Put),
     /// Read one or more values
     #[command(after_help = "Examples:\n  \
@@ -102,15 +99,12 @@ pub enum Command {
          that exist are still printed.")]
     Get(Get),
     /// Add to a counter and print its new value
-    #[command(
-        alias = "incr",
-        after_help = "Examples:\n  \
+    #[command(after_help = "Examples:\n  \
              coracle increment visits\n  \
              coracle increment stock/7 -5 --min 0\n  \
              coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
              is not an integer is left unchanged (exit code 2).\nThe key keeps its time \
-             to live, unless --no-ttl is given."
-    )]
+             to live, unless --no-ttl is given.")]
     Increment(Increment),
     /// Change a key's time to live
     #[command(after_help = "Examples:\n  \
@@ -119,12 +113,9 @@ pub enum Command {
          Exits with code 3 if it does not exist.")]
     Touch(Touch),
     /// Delete a key
-    #[command(
-        alias = "del",
-        after_help = "Examples:\n  \
+    #[command(after_help = "Examples:\n  \
         coracle delete hello\n  \
-        coracle delete lock/a --if-value me"
-    )]
+        coracle delete lock/a --if-value me")]
     Delete(Delete),
     /// Apply several operations atomically
     #[command(after_help = "Examples:\n  \
@@ -189,7 +180,6 @@ pub enum Command {
         coracle init --nodes 3 --closed --continues ID       before coracle restore")]
     Init(Init),
     /// Show cluster health and fault tolerance
-    #[command(alias = "health")]
     Status {
         /// Refresh every 2 seconds until Ctrl-C
         #[arg(long)]

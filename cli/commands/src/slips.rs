@@ -200,7 +200,7 @@ mod tests {
             "put a '' --if-value ''",
             "scan --prefix '' --start '' --endpoints n1:7400,",
             "server --join ''",
-            "replica set --learners 1 --zone ''",
+            "replica set --read-replicas 1 --zone ''",
             "put a -5",
             "put a -",
             "put a -rf",
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_misspelt_flag_is_no_value() {
-        for line in ["put lock --ifabsent --ttl 30s", "set lock --if_absent", "put lock -if-absent"]
+        for line in ["put lock --ifabsent --ttl 30s", "put lock --if_absent", "put lock -if-absent"]
         {
             let what = check_line(line).expect_err(line).what;
             assert!(what.ends_with("the flag --if-absent"), "{line}: {what}");

@@ -35,7 +35,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
     let args::Init { nodes, shards, closed, force, continues, standby_of, key_files, .. } = init;
-    let (layout, replicas) = init.layout.for_init(init.replicas);
+    let (layout, replicas) = init.layout.for_init();
     let primary = match standby_of {
         Some(url) => Some(role::read_primary(url, key_files, output).await?),
         None => None,

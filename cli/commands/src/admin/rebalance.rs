@@ -79,14 +79,7 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
         Rebalance::Resume(which) => {
             operation::control(&client, which, Control::Resume, output).await
         }
-        Rebalance::Cancel(which) => {
-            operation::control(&client, which, Control::Cancel, output).await
-        }
         Rebalance::Undo { which, wait } => undo(&client, which, wait, global, output).await,
-        Rebalance::Auto { switch } => {
-            let change = BalancerArgs { automatic: Some(switch), ..BalancerArgs::default() };
-            set(&client, change, output).await
-        }
         Rebalance::Set(args) => set(&client, args, output).await,
     }
 }

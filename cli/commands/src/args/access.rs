@@ -71,7 +71,7 @@ pub enum Access {
         #[command(flatten)]
         scope: GrantScope,
         /// Principal that loses the roles
-        #[arg(long, alias = "to", value_name = "PRINCIPAL")]
+        #[arg(long, value_name = "PRINCIPAL")]
         from: String,
         /// Remove only these very grants, and accept that others give the same access
         #[arg(long)]

@@ -288,7 +288,7 @@ pub enum Replica {
         coracle replica set --read-replicas 2 --dry-run")]
     Set {
         /// Read replicas per shard; 0 removes them
-        #[arg(long = "read-replicas", alias = "learners", value_name = "N")]
+        #[arg(long = "read-replicas", value_name = "N")]
         learners: Option<u32>,
         /// Zone to place them in (default: any zone, in addition to the per-zone settings)
         #[arg(
@@ -346,9 +346,6 @@ pub enum Rebalance {
     /// Resume a paused operation
     #[command(after_help = "Example:\n  coracle rebalance resume")]
     Resume(OperationArg),
-    /// Cancel an operation, as coracle operation cancel does
-    #[command(hide = true)]
-    Cancel(OperationArg),
     /// Revert all moves of an operation
     #[command(after_help = "Examples:\n  \
              coracle rebalance undo\n  \
@@ -361,12 +358,6 @@ pub enum Rebalance {
         /// Wait until all moves are reverted (limited by --timeout)
         #[arg(long)]
         wait: bool,
-    },
-    /// Turn automatic balancing on or off, as coracle rebalance set --automatic does
-    #[command(hide = true)]
-    Auto {
-        /// New state
-        switch: Switch,
     },
     /// Change balancer settings; omitted ones keep their value
     #[command(after_help = "Examples:\n  \
@@ -392,7 +383,7 @@ pub struct Apply {
 }
 
 /// See [`Rebalance::Set`].
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct BalancerArgs {
     /// Balance automatically; replicas of lost nodes are replaced either way

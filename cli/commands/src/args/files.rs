@@ -17,8 +17,8 @@ pub enum RecordFormat {
     Tsv,
     /// Spreadsheet table with quoting, commas or semicolons, and a header
     Csv,
-    /// Debian control records, keyed by package/version/architecture
-    #[value(hide = true)]
+    /// Debian control records, keyed by package/version/architecture. Only the demo reads them.
+    #[value(skip)]
     Packages,
     /// Output of etcdctl get -w json
     Etcd,

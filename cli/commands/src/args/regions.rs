@@ -97,11 +97,10 @@ enum Domain {
 }
 
 impl LayoutArgs {
-    /// Returns the layout of a new cluster, and its voters if it has no regions. `replicas` is the
-    /// value of `--replicas`.
-    pub fn for_init(mut self, replicas: u32) -> (Layout, u32) {
+    /// Returns the layout of a new cluster, and its voters if it has no regions.
+    pub fn for_init(mut self) -> (Layout, u32) {
         let voters = if self.regions.is_empty() { self.voters.take() } else { None };
-        (self.to_layout(), voters.unwrap_or(replicas))
+        (self.to_layout(), voters.unwrap_or(0))
     }
 
     /// Converts the options for the client.

@@ -89,10 +89,6 @@ pub struct Init {
     /// Number of shards (default: by the number of nodes)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub shards: u32,
-    /// The same as `--voters`, in a cluster without regions.
-    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
-    #[arg(conflicts_with_all = ["regions", "voters"])]
-    pub replicas: u32,
     /// The layout of the ring `default`.
     #[command(flatten)]
     pub layout: LayoutArgs,

@@ -45,19 +45,16 @@ fn nodes_shards_and_rules() {
 }
 
 #[test]
-fn aliases_and_increments_are_parsed() {
+fn increments_are_parsed() {
     let parse = |args: &[&str]| Cli::try_parse_from([&["coracle"], args].concat());
     let command = |args: &[&str]| parse(args).expect("valid arguments").command;
-    assert!(matches!(command(&["set", "a", "b"]), Command::Put(_)));
-    assert!(matches!(command(&["del", "a"]), Command::Delete(_)));
-    assert!(matches!(command(&["health"]), Command::Status { watch: false }));
     assert!(matches!(command(&["version"]), Command::Version));
     let by = |args: &[&str]| match command(args) {
         Command::Increment(increment) => increment.by,
         other => panic!("{other:?}"),
     };
     assert_eq!(by(&["increment", "a"]), 1);
-    assert_eq!(by(&["incr", "a", "-5"]), -5);
+    assert_eq!(by(&["increment", "a", "-5"]), -5);
     for wrong in ["1.5", "x", "9223372036854775808"] {
         let error = parse(&["increment", "a", wrong]).expect_err("not an integer").to_string();
         assert!(error.contains("write 5 or -5"), "{error}");
@@ -67,22 +64,6 @@ fn aliases_and_increments_are_parsed() {
 
 fn parse_line(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(["coracle"].into_iter().chain(line.split(' ')))
-}
-
-#[test]
-fn hidden_spellings_work_but_are_not_shown() {
-    for (line, parent, hidden) in [
-        ("rebalance cancel 7", "rebalance", "\n  cancel "),
-        ("rebalance auto off", "rebalance", "\n  auto "),
-        ("shard ring", "shard", "\n  ring "),
-        ("init --replicas 3", "init", "--replicas"),
-        ("replica set --learners 1", "replica set", "--learners"),
-        ("import a --format packages", "import", "packages"),
-    ] {
-        assert!(parse_line(line).is_ok(), "{line}");
-        let help = parse_line(&format!("{parent} --help")).unwrap_err().to_string();
-        assert!(help.contains("Usage:") && !help.contains(hidden), "{help}");
-    }
 }
 
 #[test]
@@ -119,24 +100,20 @@ fn voters_belong_to_a_layout_only_with_regions() {
     use coracle_client::admin::Layout;
     for (line, expected) in [
         ("init --voters 1", (Layout::default(), 1)),
-        ("init --replicas 1", (Layout::default(), 1)),
         ("init --voters 3 --regions a,b,c", (Layout::new(["a", "b", "c"]).voters(3), 0)),
     ] {
         let Command::Init(init) = parse_line(line).unwrap().command else { panic!() };
-        assert_eq!(init.layout.for_init(init.replicas), expected, "{line}");
+        assert_eq!(init.layout.for_init(), expected, "{line}");
     }
-    assert!(parse_line("init --voters 1 --replicas 3").is_err());
 }
 
 #[test]
 fn roles_are_split_at_commas() {
     use coracle_client::admin::access::Role;
-    for flag in ["--from", "--to"] {
-        let cli = parse_line(&format!("access revoke read,write * {flag} cert:a")).unwrap();
-        let Command::Access(Access::Revoke { scope, from, .. }) = cli.command else { panic!() };
-        assert_eq!(scope.roles, [Role::Read, Role::Write]);
-        assert_eq!((scope.keyspace.as_str(), from.as_str()), ("*", "cert:a"));
-    }
+    let cli = parse_line("access revoke read,write * --from cert:a").unwrap();
+    let Command::Access(Access::Revoke { scope, from, .. }) = cli.command else { panic!() };
+    assert_eq!(scope.roles, [Role::Read, Role::Write]);
+    assert_eq!((scope.keyspace.as_str(), from.as_str()), ("*", "cert:a"));
 }
 
 #[test]

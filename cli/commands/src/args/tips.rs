@@ -49,6 +49,9 @@ fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
         (ErrorKind::InvalidSubcommand, "exists" | "ttl") if is("[OPTIONS]") => {
             "coracle get KEY -o json shows whether a key exists and when it expires".to_owned()
         }
+        (ErrorKind::InvalidSubcommand, "set") if is("[OPTIONS]") => {
+            "coracle put KEY VALUE writes a value".to_owned()
+        }
         _ => return None,
     })
 }
@@ -68,6 +71,7 @@ mod tests {
             ("access grant read a.txt b.txt --to anyone", "quote a *"),
             ("backup restore", "coracle restore URL"),
             ("keys", "coracle scan --keys-only"),
+            ("set a b", "coracle put KEY VALUE"),
             ("ttl a", "coracle get KEY -o json"),
         ] {
             let message = error_text(line);

@@ -239,7 +239,7 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     let (mut positional, mut flags) = (Vec::<&str>::new(), Flags::default());
     while let Some(token) = tokens.next() {
         // Where a key or value is due, `-k` is that key or value.
-        let arguments = if matches!(verb, "put" | "set" | "push") { 2 } else { 1 };
+        let arguments = if matches!(verb, "put" | "push") { 2 } else { 1 };
         let is_keyspace = token.text == "-k" && positional.len() >= arguments;
         match !token.is_quoted && (token.text.starts_with("--") || is_keyspace) {
             true => flags.consume(token.text, &mut tokens)?,
@@ -248,7 +248,7 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     }
     let bytes = |text: &str| encoding::decode(encoding, text).map(Bytes::from);
     let (verb, key, operation) = match (verb, &*positional) {
-        ("put" | "set", [key, value]) => {
+        ("put", [key, value]) => {
             let key = bytes(key)?;
             let put = match flags.keep_ttl {
                 true => Operation::put_keep_ttl(key.clone(), bytes(value)?),
@@ -260,11 +260,11 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
             let key = bytes(key)?;
             ("touch", key.clone(), Operation::touch(key, flags.ttl))
         }
-        ("delete" | "del", [key]) => {
+        ("delete", [key]) => {
             let key = bytes(key)?;
             ("delete", key.clone(), Operation::delete(key))
         }
-        ("increment" | "incr", [key, by @ ..]) if by.len() <= 1 => {
+        ("increment", [key, by @ ..]) if by.len() <= 1 => {
             let by = by.first().map_or(Ok(1), |by| parse_increment(by))?;
             let key = bytes(key)?;
             ("increment", key.clone(), Operation::increment(key, by))
@@ -490,13 +490,13 @@ mod tests {
         let expected = format!("2 operations applied, version {version}\n7/events is 41 now");
         assert_eq!(text(&ops, &outcome, version), expected);
 
-        let second =
-            "incr 7/events\nput 7/state \"--if-absent\" --if-value 'to pay'\ncheck 7/x --if-absent";
+        let second = "increment 7/events\nput 7/state \"--if-absent\" --if-value 'to pay'\n\
+                      check 7/x --if-absent";
         assert!(apply(second).await.1.applied.is_some());
         let state = orders.get("7/state").await.expect("get succeeds").expect("the key exists");
         assert_eq!(state.value, "--if-absent", "a quoted token is not a flag");
 
-        let third = format!("del 7/events\nput 7/state new --if-version {version}");
+        let third = format!("delete 7/events\nput 7/state new --if-version {version}");
         let (ops, outcome) = apply(&third).await;
         let failure = condition_failure(&ops, &outcome);
         let named = format!("operation 2, put \"7/state\": its version is {}", state.version);
@@ -513,12 +513,12 @@ mod tests {
         assert!(hint("put a b -k order").await.is_some_and(|it| it.contains("keyspace create")));
         cluster.client().await.queue("mails").create().await.expect("create succeeds");
         assert_eq!(hint("push mail 7").await, None);
-        let anywhere = "del 7/events\nput -k paid -k default --if-absent\npush mails 7";
+        let anywhere = "delete 7/events\nput -k paid -k default --if-absent\npush mails 7";
         assert!(apply(anywhere).await.1.applied.is_some());
         let client = cluster.client().await;
         assert!(client.get("-k").await.expect("get succeeds").is_some());
         assert_eq!(client.queue("mails").peek(9).await.expect("peek succeeds")[0].body, "7");
-        assert!(apply("del 7/state\npush mails 8 --delay 1h").await.1.applied.is_some());
+        assert!(apply("delete 7/state\npush mails 8 --delay 1h").await.1.applied.is_some());
         assert_eq!(client.queue("mails").info().await.expect("info succeeds").later, 1);
     }
 }

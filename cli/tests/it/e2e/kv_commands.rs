@@ -14,7 +14,7 @@ async fn counters_and_several_keys() {
     let bench = Fixture::start(3).await;
     assert_eq!(bench.expect(&["increment", "visits"], 0).await.0, "1\n");
     assert_eq!(bench.expect(&["increment", "visits", "41"], 0).await.0, "42\n");
-    let counter = json(&bench.expect(&["incr", "visits", "-50", "-o", "json"], 0).await.0);
+    let counter = json(&bench.expect(&["increment", "visits", "-50", "-o", "json"], 0).await.0);
     assert_eq!((&counter["kind"], &counter["value"]["utf8"]), (&"Counter".into(), &"-8".into()));
     assert_eq!(counter["key"]["utf8"], "visits");
     assert!(counter["version"].is_string() && counter["shard"].is_u64(), "{counter}");
@@ -24,8 +24,10 @@ async fn counters_and_several_keys() {
     };
     let first = expiry_after(&["increment", "rate", "--ttl", "1h"]).await;
     assert!(first.is_some());
-    let counter = json(&bench.expect(&["incr", "rate", "--keep-ttl", "-o", "json"], 0).await.0);
-    let batch = json(&bench.expect(&["batch", "incr rate --keep-ttl", "-o", "json"], 0).await.0);
+    let counter =
+        json(&bench.expect(&["increment", "rate", "--keep-ttl", "-o", "json"], 0).await.0);
+    let batch =
+        json(&bench.expect(&["batch", "increment rate --keep-ttl", "-o", "json"], 0).await.0);
     assert_eq!(counter["expiresAtMs"].as_u64(), first);
     assert_eq!(batch["operations"][0]["expiresAtMs"].as_u64(), first);
     let (_, err) = bench.expect(&["increment", "rate", "--max", "1"], 8).await;
@@ -52,7 +54,7 @@ async fn counters_and_several_keys() {
     assert!(err.contains("the counter expires in 3"), "{err}");
     bench.expect(&["touch", "rate", "--no-ttl"], 0).await;
     assert!(expiry_after(&["increment", "rate", "--ttl=1h", "--max=9"]).await.is_some());
-    bench.expect(&["set", "name", "Ada\tL"], 0).await;
+    bench.expect(&["put", "name", "Ada\tL"], 0).await;
     let (_, err) = bench.expect(&["increment", "name"], 2).await;
     assert!(err.contains("\"name\"") && err.contains("decimal number"), "{err}");
 
@@ -67,7 +69,7 @@ async fn counters_and_several_keys() {
     let (hex, _) = bench.expect(&["get", "6e616d65", "766973697473", "--encoding", "hex"], 0).await;
     assert_eq!(hex, "6e616d65\t416461094c\n766973697473\t2d38\n");
 
-    assert!(bench.expect(&["del", "name"], 0).await.0.starts_with("name deleted, version "));
+    assert!(bench.expect(&["delete", "name"], 0).await.0.starts_with("name deleted, version "));
     let (again, _) = bench.expect(&["delete", "name"], 0).await;
     assert_eq!(again, "no key \"name\" in keyspace default: nothing to delete\n");
     let written = json(&bench.expect(&["delete", "name", "-o", "json"], 0).await.0);

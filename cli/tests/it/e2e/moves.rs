@@ -41,7 +41,7 @@ impl Fixture {
 async fn voters_move_and_nodes_leave_without_a_loss() {
     // Zones a, b, c, a, b.
     let mut bench = Fixture::start_with_shards(5, MANY_SHARDS).await;
-    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["rebalance", "set", "--automatic", "off"], 0).await;
     let client = bench.new_client();
     let load = Writers::start(&client, 1, 200);
 
@@ -99,7 +99,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_voters_changes_under_load() {
     let bench = Fixture::start_with_shards(5, MANY_SHARDS).await;
-    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["rebalance", "set", "--automatic", "off"], 0).await;
     let client = bench.new_client();
     let load = Writers::start(&client, 1, 50);
     let (plan, _) = bench.expect(&["scale", "voters", "5", "--dry-run"], 0).await;

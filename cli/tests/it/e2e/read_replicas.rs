@@ -42,17 +42,18 @@ async fn read_replica_changes_survive_a_controller_kill() {
     let client = bench.new_client();
     let load = Writers::start(&client, 1, 200);
 
-    let set = ["replica", "set", "--learners", "1", "--zone", "a"];
+    let set = ["replica", "set", "--read-replicas", "1", "--zone", "a"];
     let (planned, _) = bench.expect(&[&set[..], &["--dry-run"]].concat(), 0).await;
     assert!(planned.contains("16 would be created"), "{planned}");
     assert_eq!(bench.learners().await, []);
-    let (_, warned) = bench.expect(&["replica", "set", "--learners", "1", "--zone", "c"], 0).await;
+    let (_, warned) =
+        bench.expect(&["replica", "set", "--read-replicas", "1", "--zone", "c"], 0).await;
     assert!(
         warned.contains("zone c: 16 shards get fewer read replicas than the 1 requested"),
         "{warned}"
     );
     settings_are_shown(&bench).await;
-    bench.expect(&["replica", "set", "--learners", "0", "--zone", "c"], 0).await;
+    bench.expect(&["replica", "set", "--read-replicas", "0", "--zone", "c"], 0).await;
 
     bench.expect(&set, 0).await;
     until("a learner exists", TIMEOUT, async || !bench.learners().await.is_empty()).await;
@@ -87,7 +88,7 @@ async fn read_replica_changes_survive_a_controller_kill() {
     .await;
     assert!(status.contains("16 read replicas"), "{status}");
 
-    let none = ["replica", "set", "--learners", "0", "--zone", "a"];
+    let none = ["replica", "set", "--read-replicas", "0", "--zone", "a"];
     bench.expect(&none, 0).await;
     bench.restart_controller().await;
     bench.expect(&[&none[..], &["--wait", "--timeout", "50s"]].concat(), 0).await;
@@ -102,10 +103,10 @@ async fn read_replica_changes_survive_a_controller_kill() {
 async fn settings_are_shown(bench: &Fixture) {
     let (shown, _) = bench.expect(&["replica", "set"], 0).await;
     assert!(shown.lines().any(|line| line.split_whitespace().eq(["c", "1"])), "{shown}");
-    let (kept, _) = bench.expect(&["replica", "set", "--learners", "0"], 0).await;
+    let (kept, _) = bench.expect(&["replica", "set", "--read-replicas", "0"], 0).await;
     let hint = "zone c keeps 1: coracle replica set --read-replicas 0 --zone c";
     assert!(kept.contains(hint), "{kept}");
-    let mistyped = ["replica", "set", "--learners", "1", "--zone", "cc"];
+    let mistyped = ["replica", "set", "--read-replicas", "1", "--zone", "cc"];
     let (_, err) = bench.expect(&mistyped, 2).await;
     assert!(err.contains("no node is in zone cc; known zones: a, b, c"), "{err}");
     bench.expect(&["replica", "set", "--zone", "c"], 2).await;
@@ -123,7 +124,8 @@ fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
 async fn damaged_read_replica_is_replaced() {
     let mut bench = Fixture::start_with_shards(4, MANY_SHARDS).await;
     // Each shard has three voters. n4, in zone a, gets learners for the shards with a voter on n1.
-    let set = ["replica", "set", "--learners", "1", "--zone", "a", "--wait", "--timeout", "50s"];
+    let set =
+        ["replica", "set", "--read-replicas", "1", "--zone", "a", "--wait", "--timeout", "50s"];
     bench.expect(&set, 0).await;
     let replicas = bench.replicas().await;
     let (at, node) = (3, 4);

@@ -87,7 +87,7 @@ async fn has_no_leftovers(bench: &mut Fixture, client: &Client) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_and_merges_survive_a_controller_kill() {
     let mut bench = Fixture::start_with_shards(3, MANY_SHARDS).await;
-    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["rebalance", "set", "--automatic", "off"], 0).await;
     let client = bench.new_client();
     for number in 0..KEYS {
         client.put(format!("fixed/{number}"), "x").await.expect("a put");

@@ -28,7 +28,7 @@ async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
     let mut bench = Fixture::prepare_with_shards(5, MANY_SHARDS, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["rebalance", "set", "--automatic", "off"], 0).await;
     bench.expect(&["scale", "auto", "--min", "5", "--max", "8"], 0).await;
     let (status, _) = bench.expect(&["scale", "status"], 0).await;
     assert!(status.contains("5 to 8"), "{status}");

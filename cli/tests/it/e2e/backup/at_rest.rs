@@ -96,7 +96,7 @@ async fn marked_data_is_found_only_on_the_plain_node() {
     site.bench.cluster.process(0).set(&keys);
     site.start_nodes();
     site.expect("init --nodes 2 --voters 1 --shards 2 --timeout 50s", 0).await;
-    site.expect("rebalance auto off", 0).await;
+    site.expect("rebalance set --automatic off", 0).await;
     site.expect(&format!("keyspace create {keyspace}"), 0).await;
     site.expect(&format!("access grant scan {keyspace} --to cert:{principal}"), 0).await;
     let row = |n| format!("{{\"key\":\"{key}{n}\",\"value\":\"{value}{n}\"}}\n");

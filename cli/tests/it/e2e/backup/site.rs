@@ -80,7 +80,7 @@ impl Site {
     /// Bootstraps the cluster once its nodes are up.
     pub(super) async fn init(&self) {
         let nodes = self.specs.len();
-        let init = format!("init --nodes {nodes} --replicas {nodes} --shards {SHARDS}");
+        let init = format!("init --nodes {nodes} --voters {nodes} --shards {SHARDS}");
         self.expect(&format!("{init} --timeout 50s"), 0).await;
     }
 

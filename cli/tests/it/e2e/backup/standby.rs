@@ -116,11 +116,11 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     let (id, second_id) = (make_standby(&site, &west).await, make_standby(&site, &north).await);
     let first_users = site.live("users").await;
 
-    let deleted = site.json("del 1/name -k users").await;
+    let deleted = site.json("delete 1/name -k users").await;
     let version = deleted["version"].as_str().unwrap().parse().unwrap();
     fs::remove_file(delta_reaching(&site, version).await.1).unwrap();
     for key in &gone {
-        site.expect(&format!("del {key} -k users"), 0).await;
+        site.expect(&format!("delete {key} -k users"), 0).await;
     }
     // Only a later delta shows that one is missing.
     let put = site.json("put 2/name changed -k users").await;
@@ -189,7 +189,7 @@ async fn a_backup_begins_beside_that_of_a_living_cluster_only_on_request() {
     let other = empty_node(&site, &[]);
     let west = other.nodes()[0].address();
     site.back_up(" --continuous").await;
-    let init = "init --nodes 1 --replicas 1 --shards 1 --timeout 50s";
+    let init = "init --nodes 1 --voters 1 --shards 1 --timeout 50s";
     succeeded("init", run_on(&site, &west, init).await);
     // An idle cluster would show a sign of life only every 20 s.
     let write = async || {
@@ -214,7 +214,7 @@ async fn a_backup_begins_beside_the_bases_of_another_cluster_only_on_request() {
     let other = empty_node(&site, &[]);
     let west = other.nodes()[0].address();
     site.back_up(" --every 1d").await;
-    let init = "init --nodes 1 --replicas 1 --shards 1 --timeout 50s";
+    let init = "init --nodes 1 --voters 1 --shards 1 --timeout 50s";
     succeeded("init", run_on(&site, &west, init).await);
     let create = format!("backup create main --to {}", site.bucket);
     assert_fails(run_on(&site, &west, &create).await, 8, "of another cluster");
@@ -384,7 +384,7 @@ fn empty_node(site: &Site, settings: &[&str]) -> LocalCluster {
 /// Makes a standby of the node at `west`, lets it catch up, and returns its id.
 async fn make_standby(site: &Site, west: &str) -> String {
     let url = &site.source;
-    let init = format!("init --nodes 1 --replicas 1 --shards 2 --standby-of {url} --timeout 50s");
+    let init = format!("init --nodes 1 --voters 1 --shards 2 --standby-of {url} --timeout 50s");
     let made = succeeded("init", run_on(site, west, &format!("{init} -o json")).await);
     succeeded("follow", run_on(site, west, &format!("standby follow {url} --once")).await);
     serde_json::from_str::<Value>(&made).unwrap()["clusterId"].as_str().unwrap().to_owned()
