@@ -1,8 +1,8 @@
 //! Implements the operator commands, one module per command group.
 //!
 //! `cluster_state` queries the nodes and `health` evaluates their reports. `wait` polls background
-//! work. `progress`, `plan` and `ring` format responses without I/O, so tests compare their output
-//! with the files in `tests/it/golden`.
+//! work. `progress` and `plan` format responses without I/O, so tests compare their output with
+//! the files in `tests/it/golden`.
 
 pub mod cluster_state;
 pub mod health;
@@ -15,7 +15,6 @@ pub mod plan;
 pub mod rebalance;
 mod reshape;
 pub mod replica;
-pub mod ring;
 pub mod region;
 pub mod layout;
 pub mod scale;

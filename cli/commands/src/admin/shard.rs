@@ -12,7 +12,6 @@ use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, render};
 
 use super::cluster_state::{self, ClusterState};
-use super::ring::{RingDiagram, draw};
 use super::{client, operation, rebalance, replica, reshape};
 
 #[derive(Serialize)]
@@ -106,7 +105,6 @@ pub async fn run(command: Shard, global: &Global, output: &Output) -> Result<(),
         }
         Shard::Show { shard } => show(shard, global, output).await,
         Shard::Of { key, addressing } => locate_key(&key, &addressing, global, output).await,
-        Shard::Ring { width } => ring(width, global, output).await,
         Shard::Move { shard, from, to, wait } => {
             let (_, client) = client(global).await?;
             let started = client.admin().move_replica(shard, from, to).await;
@@ -259,33 +257,6 @@ fn location_text(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
         of_ring(view.ring.as_deref()),
         names(&view.voters)
     )
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RingView {
-    map_epoch: u64,
-    shards: Vec<ShardView>,
-}
-
-async fn ring(width: Option<usize>, global: &Global, output: &Output) -> Result<(), Failure> {
-    let cluster = ClusterState::of(global).await?;
-    let view = RingView { map_epoch: cluster.map.epoch, shards: views(&cluster) };
-    output.item("ShardRing", &view, || diagrams(&cluster, width.unwrap_or_else(|| output.width())))
-}
-
-/// Draws each ring.
-fn diagrams(cluster: &ClusterState, width: usize) -> String {
-    let reachable = cluster.nodes.keys().copied().collect();
-    let diagram = |ring: u64| {
-        let (map, mut leaders) = (map_of_ring(cluster, ring), cluster.leaders());
-        leaders.retain(|shard, _| map.shard(*shard).is_some());
-        let title = map.shards.last().and_then(|shard| cluster.ring_label(shard.id));
-        let title = title.map(|name| format!("ring {name}\n\n")).unwrap_or_default();
-        title + &draw(&RingDiagram { map: &map, leaders: &leaders, reachable: &reachable }, width)
-    };
-    let ids = cluster.snapshot.map.iter().flat_map(rings::ids);
-    ids.map(diagram).collect::<Vec<_>>().join("\n\n")
 }
 
 #[derive(Serialize)]

@@ -142,13 +142,6 @@ pub enum Shard {
         #[command(flatten)]
         addressing: Addressing,
     },
-    /// Draw the hash ring with its shards, leaders, replicas and moves
-    #[command(hide = true)]
-    Ring {
-        /// Width in columns (default: terminal width, or 80)
-        #[arg(long, value_name = "N")]
-        width: Option<usize>,
-    },
     /// Transfer a shard's leadership to another voter
     #[command(after_help = "Example:\n  coracle shard transfer-leader 7 --to n2")]
     TransferLeader {

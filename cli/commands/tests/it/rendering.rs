@@ -1,139 +1,29 @@
-//! Compares the rendering of plans, operations, the balancer and the ring with the files in
-//! `golden`, to detect layout changes. Uses synthetic cluster state so that every case can be
-//! covered. Also checks the layout of findings.
+//! Compares the rendering of plans, operations and the balancer with the files in `golden`, to
+//! detect layout changes. Uses synthetic cluster state so that every case can be covered. Also
+//! checks the layout of findings.
 //!
 //! `CORACLE_REGENERATE=1 ./x test commands rendering` regenerates the files.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_cli_commands::admin::operation;
 use coracle_cli_commands::admin::plan::{parse, text};
 use coracle_cli_commands::admin::progress::{estimate, progress};
 use coracle_cli_commands::admin::rebalance::status_text;
-use coracle_cli_commands::admin::ring::{RingDiagram, draw};
 use coracle_cli_commands::args::Global;
 use coracle_cli_commands::doctor::findings::DiagnosisView;
 use coracle_client::admin::{
     Balancer, Balancing, ClusterOperation, Diagnosis, OperationId, OperationKind, OperationMove,
     OperationState, Operations, Plan, PlannedMove, PlannedNode, PlannedTransfer,
 };
-use coracle_client::topology::{Node, NodeState, Replica, ReplicaId, Shard};
-use coracle_client::{ClusterMap, NodeId, ShardId};
+use coracle_client::topology::ReplicaId;
+use coracle_client::{NodeId, ShardId};
 use coracle_proto::v1;
 
 use crate::golden::{assert_golden, root};
 
 fn golden(name: &str, now: &str) {
     assert_golden(&root().join("cli/commands/tests/it/golden").join(name), "", now);
-}
-
-fn node(id: u64, state: NodeState) -> Node {
-    Node {
-        id: NodeId(id),
-        address: format!("n{id}:7400"),
-        peer_address: format!("n{id}:7500"),
-        http_address: String::new(),
-        zone: ["a", "b", "c"][(id as usize - 1) % 3].to_owned(),
-        state,
-        version: "0.1.0".to_owned(),
-        weight: 1_000,
-    }
-}
-
-fn voter(shard: u64, node: u64) -> Replica {
-    Replica {
-        id: ReplicaId(shard * 100 + node),
-        node: NodeId(node),
-        voter: true,
-        joining: false,
-        becomes_voter: false,
-        replaces: None,
-        goes: false,
-    }
-}
-
-/// Builds a map with the meta group and `shards` equal shards on nodes 1, 2 and 3.
-fn map(shards: u64, nodes: Vec<Node>) -> ClusterMap {
-    let start = |id: u64| ((u128::from(id - 1) << 64) / u128::from(shards)) as u64;
-    let shard = |id: u64| Shard {
-        id: ShardId(id),
-        start: if id == 0 { 0 } else { start(id) },
-        end: if id == 0 || id == shards { 0 } else { start(id + 1) },
-        epoch: 1,
-        replicas: (1..=3).map(|node| voter(id, node)).collect(),
-        leader: Some(NodeId(1 + id % 3)),
-        leader_term: 1,
-    };
-    ClusterMap {
-        cluster_id: "test".to_owned(),
-        epoch: 41,
-        shards: (0..=shards).map(shard).collect(),
-        nodes,
-        keyspaces: Vec::new(),
-        voters_wanted: 3,
-    }
-}
-
-fn ring(map: &ClusterMap, answering: &[u64], width: usize) -> String {
-    let leaders: BTreeMap<ShardId, NodeId> =
-        map.shards.iter().filter_map(|shard| Some((shard.id, shard.leader?))).collect();
-    let answering: BTreeSet<NodeId> = answering.iter().map(|id| NodeId(*id)).collect();
-    draw(&RingDiagram { map, leaders: &leaders, reachable: &answering }, width)
-}
-
-#[test]
-fn idle_ring() {
-    let nodes = (1..=3).map(|id| node(id, NodeState::Active)).collect();
-    let picture = ring(&map(8, nodes), &[1, 2, 3], 80);
-    assert!(picture.lines().all(|line| line.chars().count() <= 80));
-    golden("ring.txt", &picture);
-}
-
-#[test]
-fn ring_with_moves() {
-    let states = [
-        NodeState::Active,
-        NodeState::Draining,
-        NodeState::Active,
-        NodeState::Active,
-        NodeState::Decommissioning,
-        NodeState::Gone,
-    ];
-    let nodes = (1..).zip(states).map(|(id, state)| node(id, state)).collect();
-    let mut map = map(16, nodes);
-    map.shards[3].replicas.push(Replica {
-        voter: false,
-        joining: true,
-        becomes_voter: true,
-        replaces: Some(ReplicaId(301)),
-        ..voter(3, 4)
-    });
-    map.shards[7].replicas.push(Replica { voter: false, becomes_voter: true, ..voter(7, 5) });
-    map.shards[9].replicas[2].goes = true;
-    map.shards[10].replicas.push(Replica { voter: false, ..voter(10, 4) });
-    map.shards[11].replicas.push(Replica { voter: false, joining: true, ..voter(11, 4) });
-    map.shards[12].leader = None;
-    golden("ring-moving.txt", &ring(&map, &[1, 2, 4, 5], 80));
-    let narrow = ring(&map, &[1, 2, 4, 5], 50);
-    assert!(narrow.lines().all(|line| line.chars().count() <= 50), "{narrow}");
-    golden("ring-narrow.txt", &narrow);
-}
-
-#[test]
-fn ring_fits_its_width() {
-    for shards in [1, 2, 3, 5, 16, 64, 500] {
-        let nodes = (1..=5).map(|id| node(id, NodeState::Active)).collect();
-        let map = map(shards, nodes);
-        for width in [0, 48, 49, 55, 56, 57, 60, 72, 79, 80, 81, 200] {
-            let picture = ring(&map, &[1, 2, 3, 4, 5], width);
-            let widest = picture.lines().map(|line| line.chars().count()).max().unwrap();
-            assert!(
-                widest <= width.max(48),
-                "{shards} shards in {width} columns: {widest}\n{picture}"
-            );
-        }
-    }
 }
 
 fn plan(moves: u64) -> Plan {
