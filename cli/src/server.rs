@@ -57,9 +57,6 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let hangup = listen(SignalKind::hangup())?;
-    for doubt in config.doubts() {
-        tracing::warn!("{}", doubt.line());
-    }
     let settings = config.show(true, true);
     let data_dir = data_dir(&config);
     let banner = banner(&config, &settings);

@@ -27,7 +27,6 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 struct DeleteState {
     keyspace: String,
     /// See [`state::origin`].
-    #[serde(default)]
     origin: String,
     /// Hex-encoded like the other bounds, because keys are arbitrary bytes.
     prefix: String,

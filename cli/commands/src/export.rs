@@ -44,10 +44,8 @@ struct ExportState {
     resume_token: String,
     /// Valid length of the file. Any further bytes were written after the last save.
     bytes: u64,
-    /// CRC-32 of those bytes, which another export may have overwritten. Releases before 0.5.0
-    /// saved none.
-    #[serde(default)]
-    crc: Option<u32>,
+    /// CRC-32 of those bytes, which another export may have overwritten.
+    crc: u32,
     records: u64,
     /// The version at which all records are read. A string, like all versions in JSON.
     version: String,
@@ -153,10 +151,10 @@ impl<'a> Sink<'a> {
         self.file.as_ref()?.get_ref().part()
     }
 
-    /// Continues after the records of `stored`, and returns their checksum. Returns `None`, and
-    /// starts over, if the part does not hold them any more.
-    fn resume(&mut self, stored: &ExportState) -> io::Result<Option<u32>> {
-        let Some(mut file) = self.part() else { return Ok((stored.bytes == 0).then_some(0)) };
+    /// Continues after the records of `stored`. Returns false, and starts over, if the part does
+    /// not hold them any more.
+    fn resume(&mut self, stored: &ExportState) -> io::Result<bool> {
+        let Some(mut file) = self.part() else { return Ok(stored.bytes == 0) };
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(stored.bytes));
         let (mut read, mut is_in_line) = (Position::default(), false);
         while let chunk @ [.., last] = reader.fill_buf()? {
@@ -165,14 +163,14 @@ impl<'a> Sink<'a> {
             read.advance(chunk);
             reader.consume(len);
         }
-        let is_intact = read.offset == stored.bytes && stored.crc.is_none_or(|it| it == read.crc);
+        let is_intact = read.offset == stored.bytes && read.crc == stored.crc;
         let len = if is_intact { stored.bytes } else { 0 };
         file.set_len(len)?;
         file.seek(SeekFrom::Start(len))?;
         if is_intact {
             (self.written, self.is_in_line) = (read, is_in_line);
         }
-        Ok(is_intact.then_some(read.crc))
+        Ok(is_intact)
     }
 }
 
@@ -303,7 +301,6 @@ fn load_state(
         keyspace: keyspace.to_owned(),
         format: format!("{:?}", sink.format).to_lowercase(),
         prefix: String::from_utf8_lossy(&hex).into_owned(),
-        crc: Some(0),
         ..ExportState::default()
     };
     let Some(path) = &export.resume else {
@@ -323,13 +320,11 @@ fn load_state(
         return Err(Failure::usage(text).next("use a separate state file for each export"));
     }
     let stored = if stored.done { fresh.clone() } else { stored };
-    match sink.resume(&stored).map_err(|error| Failure::io("write", sink.path, &error))? {
-        Some(crc) => Ok(ExportState { crc: Some(crc), ..stored }),
-        None => {
-            sink.output.note("the records of the earlier run are gone or changed: starting over");
-            Ok(fresh)
-        }
+    if sink.resume(&stored).map_err(|error| Failure::io("write", sink.path, &error))? {
+        return Ok(stored);
     }
+    sink.output.note("the records of the earlier run are gone or changed: starting over");
+    Ok(fresh)
 }
 
 struct ExportRun<'a> {
@@ -345,7 +340,7 @@ impl ExportRun<'_> {
         for pair in &page.entries {
             self.sink.record(&pair.key, &pair.value, pair.expires_at_ms)?;
         }
-        (self.current.bytes, self.current.crc) = (self.sink.bytes(), Some(self.sink.written.crc));
+        (self.current.bytes, self.current.crc) = (self.sink.bytes(), self.sink.written.crc);
         self.current.records += page.entries.len() as u64;
         self.current.version = page.version.to_string();
         let token = encoding::encode(Encoding::Hex, &page.resume_token);
@@ -363,7 +358,7 @@ impl ExportRun<'_> {
     /// Moves the completed file into place, then marks the state as done.
     fn finish(&mut self) -> Result<(), Failure> {
         self.sink.finish()?;
-        (self.current.bytes, self.current.crc) = (self.sink.bytes(), Some(self.sink.written.crc));
+        (self.current.bytes, self.current.crc) = (self.sink.bytes(), self.sink.written.crc);
         self.current.done = true;
         match &self.state_file {
             Some(path) => state::save(path, &self.current),
@@ -486,14 +481,13 @@ mod tests {
             (state.unwrap(), fs::read_to_string(&path).unwrap())
         };
         let fresh = finish();
-        let crc = Some(crc32fast::hash(b"a\t1\n"));
+        let crc = crc32fast::hash(b"a\t1\n");
         let half = ExportState { bytes: 4, records: 1, crc, ..fresh.0.clone() };
         let resumed = (half.clone(), "a\t1\nc\t3\n".to_owned());
-        let in_line = ExportState { bytes: 3, crc: Some(crc32fast::hash(b"a\t1")), ..half.clone() };
+        let in_line = ExportState { bytes: 3, crc: crc32fast::hash(b"a\t1"), ..half.clone() };
         for (stored, part, expected) in [
             (in_line.clone(), "a\t1\nb", &(in_line, resumed.1.clone())),
             (half.clone(), "a\t1\nb\t", &resumed),
-            (ExportState { crc: None, ..half.clone() }, "a\t1\n", &resumed),
             (half.clone(), "x\t7\ny\t8\n", &fresh),
             (half.clone(), "a", &fresh),
             (ExportState { done: true, ..half.clone() }, "a\t1\n", &fresh),

@@ -88,7 +88,6 @@ pub struct ImportState {
     #[serde(default)]
     pub bad_file: Option<PathBuf>,
     /// See [`state::origin`].
-    #[serde(default)]
     pub origin: String,
     /// Whether the end of the input was reached.
     pub done: bool,

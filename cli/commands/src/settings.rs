@@ -8,7 +8,6 @@ use crate::args::Settings;
 use crate::failure::{Exit, Failure};
 
 /// Loads and validates the settings, reporting all problems together. `file` overrides `--config`.
-/// The caller must warn of the [`Config::doubts`] that remain.
 pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure> {
     let path = file.or(settings.config.as_deref());
     let file = path.map(read).transpose()?;
@@ -29,10 +28,7 @@ pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure>
         malformed.into_iter().filter_map(Result::err).map(|problem| problem.to_string()).collect();
     match Config::load(&sources) {
         Ok(config) => {
-            // The user of `config check` may have no access to the directory.
-            if matches!(config.node.data_dir.join("IDENTITY").try_exists(), Ok(false)) {
-                problems.extend(config.doubts().map(ToString::to_string));
-            }
+            problems.extend(config.doubts().map(ToString::to_string));
             if problems.is_empty() { Ok(config) } else { Err(invalid_settings(&problems)) }
         }
         Err(errors) => {

@@ -60,8 +60,7 @@ pub async fn origin(client: &Client, keyspace: &str) -> Result<String, Failure> 
     Ok(info.map(|info| format!("{}/{}", map.cluster_id, info.id)).unwrap_or_default())
 }
 
-/// Rejects a state file of another keyspace. Files from the first release record no origin and are
-/// accepted.
+/// Rejects a state file of another keyspace. The empty [`origin`] of a missing keyspace passes.
 pub fn check_origin(path: &Path, saved: &str, current: &str) -> Result<(), Failure> {
     if saved.is_empty() || current.is_empty() || saved == current {
         return Ok(());

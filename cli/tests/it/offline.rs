@@ -106,15 +106,14 @@ fn contexts_are_kept_in_a_private_file() {
 }
 
 #[test]
-fn a_doubtful_path_stops_only_a_node_without_data() {
+fn a_doubtful_path_stops_even_a_node_with_data() {
     let home = home();
     let dir = home.path().join("$NODE");
     let path = dir.display().to_string();
     let args = ["config", "check", "--data-dir", &path];
-    assert!(text(&run(&home, &args, 1).stderr).contains("has a placeholder"));
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("IDENTITY"), "").unwrap();
-    assert!(text(&run(&home, &args, 0).stderr).contains("warning: node.data_dir"));
+    assert!(text(&run(&home, &args, 1).stderr).contains("has a placeholder"));
 }
 
 #[test]

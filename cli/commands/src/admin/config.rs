@@ -16,9 +16,7 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
                     "FILE and --config specify different files: pass only one",
                 ));
             }
-            for doubt in load(&settings, file.as_deref())?.doubts() {
-                output.note(&format!("warning: {}", doubt.line()));
-            }
+            load(&settings, file.as_deref())?;
             output.line("the settings are valid")
         }
         Config::Show { origin, diff_default, settings } => {

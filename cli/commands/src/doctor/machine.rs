@@ -10,7 +10,7 @@ mod system;
 use std::path::{Path, PathBuf};
 
 use coracle_proto::credentials::CertificateInfo;
-use coracle_server_base::config::{Config, Problem};
+use coracle_server_base::config::Config;
 use coracle_server_security::tls::Tls;
 
 use crate::admin::progress::now_ms;
@@ -41,12 +41,7 @@ pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     let disk = disk::check(config.node.data_dir.clone(), config.storage.disk_reserve_bytes);
     let (clock, disk, ports, seeds) =
         tokio::join!(system::clock(), disk, network::ports(&config), network::seeds(&config));
-    let doubts: Vec<String> = config.doubts().map(Problem::line).collect();
-    let settings = match doubts.is_empty() {
-        true => Check::new("settings", Verdict::Ok, source),
-        false => Check::new("settings", Verdict::Warning, doubts.join("\n")),
-    };
-    let mut checks = vec![settings, clock];
+    let mut checks = vec![Check::new("settings", Verdict::Ok, source), clock];
     checks.extend(disk);
     checks.extend(ports);
     checks.extend([system::file_handles(), credentials(&config)]);
