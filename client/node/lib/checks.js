@@ -107,13 +107,10 @@ function version(value, name) {
   throw refuse(name, "the version of an entry or write, which is a string of digits", value);
 }
 
-let hasWarnedOfVersionZero = false;
-
-/** @type {Check} Only warns of "0", since programs for 0.2.0 may rely on the false condition. */
+/** @type {Check} */
 function expectedVersion(value, name) {
-  if (value === "0" && !hasWarnedOfVersionZero) {
-    hasWarnedOfVersionZero = true;
-    process.emitWarning(`${name} "0" never holds: pass ifAbsent: true to require an absent key`);
+  if (value === "0") {
+    throw invalid(`${name} "0" never holds: pass ifAbsent: true to require an absent key`);
   }
   return version(value, name);
 }

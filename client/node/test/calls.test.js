@@ -69,15 +69,6 @@ test("a failed condition is a result with the current entry", async (t) => {
   assert.equal(await kv.get("a"), null);
 });
 
-test("version 0 fails its condition, with one hint", async (t) => {
-  const { kv } = inMemory(t);
-  const warn = t.mock.method(process, "emitWarning", () => {});
-  assert.equal((await kv.put("a", "1", { ifVersion: "0" })).applied, false);
-  assert.equal((await kv.batch([new Put("a", "1", { ifVersion: "0" })])).applied, false);
-  assert.equal(warn.mock.calls.length, 1);
-  assert.match(warn.mock.calls[0].arguments[0], /ifAbsent: true/);
-});
-
 test("mistaken arguments are refused before anything is written", async (t) => {
   const { kv } = inMemory(t);
   await kv.put("a", "kept");
@@ -93,6 +84,8 @@ test("mistaken arguments are refused before anything is written", async (t) => {
     [() => kv.put("a", "b", { ttl: 60 }), /unknown option ttl: .*ttlMs/],
     [() => kv.put("a", "b", "EX", 60), /options must be an object/],
     [() => kv.put("a", "b", { ifAbsent: true, ifValue: "c" }), /exclude each other/],
+    [() => kv.put("a", "b", { ifVersion: "0" }), /ifAbsent: true/],
+    [async () => new Put("a", "b", { ifVersion: "0" }), /ifAbsent: true/],
     [() => kv.put("a", "b", { ifVersion: 7 }), /string of digits/],
     ...[0, -1, NaN, Infinity, "5"].map((ttlMs) => [() => kv.put("a", "b", { ttlMs }), /ttlMs/]),
     [() => kv.put("a", { name: "Ada" }), /JSON.stringify/],

@@ -10,9 +10,8 @@ const { Client } = require("coracle-kv");
 const { PACKAGE, realNode, runModule, startNode, until } = require("./support.js");
 
 /** Runs examples as one program against a new node, and returns the lines of its output. */
-async function runExamples(t, blocks, setup = []) {
+async function runExamples(t, blocks) {
   const { directory, seeds, coracle } = await realNode(t, { secured: false });
-  for (const command of setup) await coracle(command);
   await coracle("cert new 127.0.0.1");
   await coracle("cert client checkout");
   // The example creates its secured clients without connecting them.
@@ -21,15 +20,6 @@ async function runExamples(t, blocks, setup = []) {
   const { stdout } = await runModule(directory, source.replaceAll("localhost:7400", seeds));
   return stripVTControlCharacters(stdout).trim().split("\n");
 }
-
-test("the examples of 0.2.0 still run", async (t) => {
-  const source = fs.readFileSync(path.join(__dirname, "examples-0.2.0.txt"), "utf8");
-  const setup = ["keyspace create orders --entity delimiter:/"];
-  assert.deepEqual(await runExamples(t, [source], setup), [
-    ...["{ name: 'Ada' }", "true 1", 'user/42 {"name":"Ada"}', "true 1", "tea", "link/b", "link/c"],
-    ...["Aborted not_applied", "{ name: 'Ada' }", "1", "null"],
-  ]);
-});
 
 test("the README's examples run", async (t) => {
   const readme = fs.readFileSync(path.join(PACKAGE, "README.md"), "utf8");

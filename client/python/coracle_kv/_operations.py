@@ -1,9 +1,9 @@
 """Defines the operations of `batch` and `pipeline`, and checks conditions."""
 
-import warnings
 from dataclasses import KW_ONLY, dataclass
 from typing import TypeAlias
 
+from ._errors import InvalidArgumentError
 from ._types import UNSET, Data, Duration, Unset
 
 Condition: TypeAlias = tuple[str, object] | None
@@ -36,11 +36,8 @@ def condition(
         names = " and ".join(name for name, _ in given)
         raise TypeError(f"a write takes one condition, but got {names}")
     if if_version == 0:
-        # Only a warning, because programs for 0.2.0 may rely on the false condition.
-        warnings.warn(
-            "if_version=0 never holds: pass if_absent=True to require that the key is absent",
-            RuntimeWarning,
-            stacklevel=3,
+        raise InvalidArgumentError(
+            "if_version=0 never holds: pass if_absent=True to require that the key is absent"
         )
     return given[0]
 

@@ -112,13 +112,6 @@ def test_a_failed_condition_is_a_false_result(kv):
     assert kv.delete("k", if_value="b")
 
 
-def test_version_0_fails_its_condition_with_a_hint(kv):
-    with pytest.warns(RuntimeWarning, match="if_absent=True"):
-        assert not kv.put("k", "a", if_version=0)
-    with pytest.warns(RuntimeWarning, match="if_absent=True"):
-        assert not kv.batch([Put("k", "a", if_version=0)])
-
-
 def test_counters_keep_their_ttl(kv, coracle):
     assert kv.increment("n", ttl=timedelta(minutes=1)) == 1
     expiry = kv.get("n").expires_at_ms
@@ -349,6 +342,8 @@ def test_relaxed_reads_go_to_the_nearest_replica(kv, coracle):
         (lambda kv: Put("k", "v", if_value=None), TypeError, "unconditional"),
         (lambda kv: kv.put("k", "v", if_absent=True, if_value=""), TypeError, "one condition"),
         (lambda kv: kv.put("k", "v", if_version=-1), ValueError, "if_version is out of range"),
+        (lambda kv: kv.put("k", "v", if_version=0), ValueError, "if_absent=True"),
+        (lambda kv: kv.batch([Put("k", "v", if_version=0)]), ValueError, "if_absent=True"),
         (lambda kv: kv.put("k", "v", ttl=0), ValueError, "ttl is zero"),
         (lambda kv: kv.put("k", "v", ttl="60"), TypeError, "seconds or a timedelta"),
         (lambda kv: kv.put("k", "v", ttl=float("inf")), ValueError, "(?i)ttl"),

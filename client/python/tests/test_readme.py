@@ -22,12 +22,10 @@ def blocks(page):
 EXAMPLES = blocks("client/python/README.md") + blocks("docs/client-reference.md")
 # The pages whose examples form one program. Comments that begin with "prints" give its output.
 PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in ["keys", "transactions", "feed"]}
-RELEASED = (Path(__file__).parent / "examples-0.2.0.txt").read_text().split("# ---\n")
-today_and_released = pytest.mark.parametrize("page", [EXAMPLES, RELEASED], ids=["today", "0.2.0"])
 
 
-def example(word, page=EXAMPLES):
-    [found] = [source for source in page if word in source]
+def example(word):
+    [found] = [source for source in EXAMPLES if word in source]
     return found
 
 
@@ -58,35 +56,21 @@ def test_a_page_prints_what_its_comments_say(tmp_path, page):
     assert output and output.splitlines() == re.findall(r"# prints (.*)", PROGRAMS[page])
 
 
-def test_the_examples_of_the_last_release_still_run(tmp_path):
-    examples = [source for source in RELEASED if not any(word in source for word in OTHERS)]
-    # A node of their own, because today's examples use the same keys.
-    with start_server(tmp_path, secured=False) as node:
-        node.run("keyspace", "create", "orders", "--entity", "delimiter:/")
-        output = "".join(run(source.replace("127.0.0.1:7400", node.seeds)) for source in examples)
-    assert 'locked\n1\nuser/42 {"name": "Ada", "admin": true}\n' in output
-    assert "['link/b', 'link/c']\n" in output
-    assert all(OUTPUTS[word] in output for word in ["asyncio.gather", "after_write"])
-
-
 def test_the_tls_example_runs(secured_server):
     secured_server.run("cert", "client", "checkout")
     secured_server.run("access", "token", "new", "ci", "--out", "ci.token")
     for principal in ["cert:checkout", "token:ci"]:
         secured_server.run("access", "grant", "read", "default", "--to", principal)
-    for page in [EXAMPLES, RELEASED]:
-        source = example("checkout.pem", page).replace("127.0.0.1:7400", secured_server.seeds)
-        run(source, cwd=secured_server.folder)
+    source = example("checkout.pem").replace("127.0.0.1:7400", secured_server.seeds)
+    run(source, cwd=secured_server.folder)
 
 
-@today_and_released
-def test_the_testing_examples_run(page):
-    run(example("cluster.advance", page))
-    run(example("def test_visits", page) + "test_visits(MemoryCluster())")
+def test_the_testing_examples_run():
+    run(example("cluster.advance"))
+    run(example("def test_visits") + "test_visits(MemoryCluster())")
 
 
-@today_and_released
-def test_the_starsessions_example_starts_a_session(server, page):
+def test_the_starsessions_example_starts_a_session(server):
     use = """
 import asyncio
 from starlette.responses import Response
@@ -98,12 +82,11 @@ async def send(message):
 app.add_route("/", log_in)
 asyncio.run(app({"type": "http", "method": "GET", "path": "/", "headers": []}, None, send))
 """
-    source = example("SessionMiddleware", page).replace("127.0.0.1:7400", server.seeds)
+    source = example("SessionMiddleware").replace("127.0.0.1:7400", server.seeds)
     assert "session=" in run(source + use)
 
 
-@today_and_released
-def test_the_django_example_runs(server, page):
+def test_the_django_example_runs(server):
     use = """
 from importlib import import_module
 from django.conf import settings
@@ -114,7 +97,7 @@ session["user"] = 42
 session.save()
 print(SessionStore(session.session_key)["user"])
 """
-    assert run(example("CACHES", page).replace("127.0.0.1:7400", server.seeds) + use) == "42\n"
+    assert run(example("CACHES").replace("127.0.0.1:7400", server.seeds) + use) == "42\n"
 
 
 @pytest.mark.parametrize("checker", [["mypy", "--strict", "."], ["pyright"]], ids=lambda c: c[0])
