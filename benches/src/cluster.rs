@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use coracle_client::Client;
 use coracle_client::admin::Init;
-use coracle_jepsen_live::cluster::process::{self, Setup, server_binary};
-use coracle_jepsen_live::cluster::slow_io::SlowIo;
+use coracle_jepsen_cluster::process::{self, Setup, server_binary};
+use coracle_jepsen_cluster::slow_io::SlowIo;
 use tempfile::TempDir;
 
 use crate::failure::Failure;

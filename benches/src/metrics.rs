@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_jepsen_live::cluster::process::http_get;
+use coracle_jepsen_cluster::process::http_get;
 
 use crate::failure::Failure;
 

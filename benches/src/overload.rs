@@ -5,7 +5,7 @@ mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_jepsen_live::cluster::quota::Quota;
+use coracle_jepsen_cluster::quota::Quota;
 use tokio::time::{Instant, sleep_until};
 
 use crate::answer_check::AnswerChecker;

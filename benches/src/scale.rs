@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_jepsen_live::cluster::quota::Quota;
+use coracle_jepsen_cluster::quota::Quota;
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;

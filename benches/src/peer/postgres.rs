@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_jepsen_live::cluster::slow_io::SlowIo;
+use coracle_jepsen_cluster::slow_io::SlowIo;
 use futures_util::future::try_join_all;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_client::Client;
-use coracle_jepsen_live::cluster::slow_io::SlowIo;
+use coracle_jepsen_cluster::slow_io::SlowIo;
 use futures_util::future::join_all;
 
 use crate::backup::commands::Site;

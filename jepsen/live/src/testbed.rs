@@ -43,7 +43,7 @@ mod checked_report;
 pub mod checked_load;
 pub mod servers;
 pub(crate) mod driver;
-mod epilogue;
+pub(crate) mod epilogue;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -150,7 +150,7 @@ impl<Extras> Testbed<Extras> {
         setup.program.get_or_insert_with(|| operator.program.clone());
         setup.dir = Some(operator.root.clone());
         setup.credentials = operator.credentials.clone().map(Credentials::file);
-        setup.allow_epilogue(&operator.root);
+        epilogue::allow_epilogue(&mut setup, &operator.root);
         operator.variables.extend(setup.variables.iter().cloned());
         let cluster = Cluster::start_with(setup).await?;
         operator.endpoints = cluster.addresses();

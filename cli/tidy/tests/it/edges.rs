@@ -78,12 +78,14 @@ const EDGES: &Edges = &[
     ),
     ("cli-tidy", &[]),
     ("jepsen-check", &["client", "proto", "storage-env"]),
+    ("jepsen-cluster", &["client", "proto", "server-base"]),
     (
         "jepsen-live",
         &[
             "backup",
             "client",
             "jepsen-check",
+            "jepsen-cluster",
             "proto",
             "server-base",
             "server-diagnosis",
@@ -107,7 +109,7 @@ const EDGES: &Edges = &[
             "storage-env",
         ],
     ),
-    ("benches", &["client", "jepsen-live", "proto", "server-base", "storage", "storage-env"]),
+    ("benches", &["client", "jepsen-cluster", "proto", "server-base", "storage", "storage-env"]),
 ];
 
 /// Further dependencies that only a crate's tests have.

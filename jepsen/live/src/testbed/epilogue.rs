@@ -15,14 +15,12 @@ use crate::cluster::process::Setup;
 /// A testbed whose scenario has ended.
 struct Ended<'a, Extras>(&'a mut Testbed<Extras>);
 
-impl Setup {
-    /// Lets the nodes write the epilogue's backup too. `root` is the scenario's directory.
-    pub(crate) fn allow_epilogue(&mut self, root: &Path) {
-        if epilogue::is_wanted() {
-            let own = self.settings.iter().rfind(|it| it.starts_with("backup.allow="));
-            let others = own.map_or("backup.allow=".to_owned(), |own| format!("{own},"));
-            self.settings.push(format!("{others}{}", bucket(root).display()));
-        }
+/// Lets the nodes write the epilogue's backup too. `root` is the scenario's directory.
+pub(crate) fn allow_epilogue(setup: &mut Setup, root: &Path) {
+    if epilogue::is_wanted() {
+        let own = setup.settings.iter().rfind(|it| it.starts_with("backup.allow="));
+        let others = own.map_or("backup.allow=".to_owned(), |own| format!("{own},"));
+        setup.settings.push(format!("{others}{}", bucket(root).display()));
     }
 }
 

@@ -10,6 +10,7 @@ use super::extras::{Extras, NODES};
 use super::load;
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
+use crate::testbed::epilogue::allow_epilogue;
 use crate::testbed::standby::begin_standby;
 use crate::testbed::{Testbed, until};
 
@@ -25,7 +26,7 @@ pub(super) async fn start_nodes(operator: &Operator, primary: Setup) -> Result<C
     let (program, dir) = (Some(operator.program.clone()), Some(dir));
     let credentials = operator.credentials.clone().map(Credentials::file);
     let mut setup = Setup { program, dir, credentials, nodes: NODES, stays_empty: true, ..primary };
-    setup.allow_epilogue(&operator.root);
+    allow_epilogue(&mut setup, &operator.root);
     Cluster::start_with(setup).await
 }
 

@@ -16,6 +16,7 @@ use super::extras::{RegionNet, TIMEOUT, setting};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
 use crate::testbed::Testbed;
+use crate::testbed::epilogue::allow_epilogue;
 
 pub(super) const EUROPE: &str = "fra";
 pub(super) const AMERICA: &str = "iad";
@@ -51,7 +52,7 @@ pub(super) async fn start_nodes(
         }
         let mut own = Setup::default();
         own.settings.push(format!("backup.allow={}", bucket.display()));
-        own.allow_epilogue(&operator.root);
+        allow_epilogue(&mut own, &operator.root);
         flags.push(vec![
             format!("--region={region}"),
             format!("--credentials={}", credentials.display()),

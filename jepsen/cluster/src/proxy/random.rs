@@ -115,17 +115,17 @@ impl Proxies {
     }
 
     /// Returns the proxy of the address with this index.
-    pub(crate) fn of_node(&self, at: usize) -> &Proxy {
+    pub fn of_node(&self, at: usize) -> &Proxy {
         &self.proxies[at]
     }
 
     /// Replaces the rates, also for open streams.
-    pub(crate) fn set_rates(&self, rates: FaultRates) {
+    pub fn set_rates(&self, rates: FaultRates) {
         *self.shared.rates.lock() = rates;
     }
 
     /// Returns whether any client has read, written or watched a key through a proxy.
-    pub(crate) fn is_used(&self) -> bool {
+    pub fn is_used(&self) -> bool {
         self.shared.is_used.load(Ordering::Relaxed)
     }
 

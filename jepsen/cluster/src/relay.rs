@@ -22,7 +22,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const SEGMENT_BYTES: usize = 2 << 10;
 
 /// A running relay. Dropping it closes its connections.
-pub(crate) struct Relay {
+pub struct Relay {
     address: SocketAddr,
     link: Arc<Mutex<Link>>,
     /// The direction from the target.
@@ -53,12 +53,12 @@ impl Link {
 
 impl Relay {
     /// Starts a relay to `target`, initially without limits.
-    pub(crate) async fn start(target: SocketAddr) -> std::io::Result<Relay> {
+    pub async fn start(target: SocketAddr) -> std::io::Result<Relay> {
         Relay::start_choosing(move || Some(target)).await
     }
 
     /// Starts a relay that asks for the target of each connection. `None` closes the connection.
-    pub(crate) async fn start_choosing(
+    pub async fn start_choosing(
         target: impl FnMut() -> Option<SocketAddr> + Send + 'static,
     ) -> std::io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -70,17 +70,17 @@ impl Relay {
     }
 
     /// Returns the relay's listen address.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Sets the delay and the bandwidth for data received from now on.
-    pub(crate) fn limit(&self, delay: Duration, bytes_per_second: Option<u64>) {
+    pub fn limit(&self, delay: Duration, bytes_per_second: Option<u64>) {
         *self.link.lock() = Link { delay, bytes_per_second, free_at: None };
     }
 
     /// Sets the bandwidth for what the target sends from now on.
-    pub(crate) fn limit_replies(&self, bytes_per_second: u64) {
+    pub fn limit_replies(&self, bytes_per_second: u64) {
         self.replies.lock().bytes_per_second = Some(bytes_per_second);
     }
 }

@@ -64,11 +64,7 @@ impl SlowIo {
     }
 
     /// Delays the syncs below these directories, and no others. `None` hangs them.
-    pub(crate) fn delay_syncs(
-        &self,
-        dirs: &[PathBuf],
-        delay: Option<Duration>,
-    ) -> Result<(), String> {
+    pub fn delay_syncs(&self, dirs: &[PathBuf], delay: Option<Duration>) -> Result<(), String> {
         let ms = delay.map_or(-1, |delay| delay.as_millis() as i64);
         let replace = || -> io::Result<()> {
             let mut text = String::new();

@@ -49,15 +49,15 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The encoded messages that answer a call, and its error.
-pub(crate) type Answers = BoxStream<'static, Result<Bytes, Status>>;
+pub type Answers = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The wait for the headers of those answers.
-pub(crate) type Answering = BoxFuture<'static, Result<Response<Answers>, Status>>;
+pub type Answering = BoxFuture<'static, Result<Response<Answers>, Status>>;
 
 type Script = Box<dyn Fn(Head, Streaming<Bytes>) -> Answering + Send + Sync>;
 
 /// The proxy in front of one node. Dropping it closes its listener and its connections.
-pub(crate) struct Proxy {
+pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
     _listener: JoinSet<()>,
@@ -72,12 +72,13 @@ struct Shared {
 
 /// All of a call but its messages.
 #[derive(Clone)]
-pub(crate) struct Head {
+pub struct Head {
     /// The client's end of the connection.
-    pub(crate) connection: SocketAddr,
+    pub connection: SocketAddr,
     /// Whether the client has shown a certificate.
-    pub(crate) has_certificate: bool,
-    pub(crate) headers: MetadataMap,
+    pub has_certificate: bool,
+    /// The call's metadata, which [`Head::forward`] passes on.
+    pub headers: MetadataMap,
     path: PathAndQuery,
     upstream: Channel,
 }
@@ -85,7 +86,7 @@ pub(crate) struct Head {
 impl Proxy {
     /// Starts a proxy in plain text at `address`, whose port may be 0. The script gets each call's
     /// head and messages.
-    pub(crate) async fn start(
+    pub async fn start(
         address: SocketAddr,
         upstream: Channel,
         script: impl Fn(Head, Streaming<Bytes>) -> Answering + Send + Sync + 'static,
@@ -100,34 +101,34 @@ impl Proxy {
     }
 
     /// Returns the proxy's listen address.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Expects TLS on new connections. The node still gets plain text.
-    pub(crate) fn use_tls(&self, tls: TlsAcceptor) {
+    pub fn use_tls(&self, tls: TlsAcceptor) {
         *self.shared.tls.lock() = Some(tls);
     }
 
     /// Closes the present connections.
-    pub(crate) fn disconnect(&self) {
+    pub fn disconnect(&self) {
         self.shared.silences.send_replace(false);
     }
 
     /// Leaves the present connections open, but no longer reads or writes them.
-    pub(crate) fn silence(&self) {
+    pub fn silence(&self) {
         self.shared.silences.send_replace(true);
     }
 }
 
 impl Head {
     /// Returns the name of the gRPC method, without its service.
-    pub(crate) fn method(&self) -> &str {
+    pub fn method(&self) -> &str {
         self.path.path().rsplit('/').next().unwrap_or_default()
     }
 
     /// Sends the call to the node with these messages, once the result is polled.
-    pub(crate) fn forward(self, messages: impl Stream<Item = Bytes> + Send + 'static) -> Answering {
+    pub fn forward(self, messages: impl Stream<Item = Bytes> + Send + 'static) -> Answering {
         let Head { headers, path, upstream, .. } = self;
         Box::pin(async move {
             let mut node = Grpc::new(upstream)
@@ -153,7 +154,7 @@ fn for_client(status: Status) -> Status {
 }
 
 /// Returns a channel to a node, which connects at its first use.
-pub(crate) fn dial(address: &str) -> Result<Channel, String> {
+pub fn dial(address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(|error| format!("{address}: {error}"))?;
     let endpoint = endpoint

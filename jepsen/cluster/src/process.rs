@@ -247,7 +247,7 @@ impl Cluster {
 
     /// Starts an empty node in `zone`, on the machine and with the command of a running one. That is
     /// one of the same zone if there is any, because its flags may name a region.
-    pub(crate) async fn add_twin(&mut self, zone: &str) -> Result<usize, String> {
+    pub async fn add_twin(&mut self, zone: &str) -> Result<usize, String> {
         let (at, zone) = (self.nodes.len(), format!("--zone={zone}"));
         let running = || self.nodes.iter().filter(|node| node.child.is_some());
         let model = running().max_by_key(|node| node.args.contains(&zone)).ok_or("no node runs")?;
@@ -608,7 +608,7 @@ fn connect(seeds: Vec<String>, credentials: Option<Credentials>) -> Result<Clien
 
 /// Bootstraps a cluster. On a busy machine a node may answer too late; the next attempt then
 /// continues the same plan.
-pub(crate) async fn bootstrap(client: &Client, init: Init) -> Result<(), String> {
+pub async fn bootstrap(client: &Client, init: Init) -> Result<(), String> {
     let (deadline, mut is_retry) = (Instant::now() + START_DEADLINE, false);
     loop {
         let Err(error) = client.admin().init(init).await else { return Ok(()) };
