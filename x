@@ -630,7 +630,7 @@ case "$command" in
 ./x jepsen    run the fault harness
 ./x soak [PART…]   run `test long` and a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
-./x bench report [--quick]   compare with PostgreSQL, etcd, Valkey and RocksDB
+./x bench report [--quick]   compare with PostgreSQL, etcd and Valkey
 ./x bench versus OLD NEW     compare two builds of the server in turn
 
 CORACLE_PROFILE chooses another build for sim, jepsen, soak, bench and `poll check`: `dev` shares

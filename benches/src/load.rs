@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_client::Client;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -255,6 +256,21 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
     write_all(system, workload, |position, _| position).await
 }
 
+/// Writes every key once, and reports the rate.
+pub async fn preload(
+    system: &System,
+    workload: &Workload,
+    progress: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    fill(system, workload).await?;
+    let seconds = began.elapsed().as_secs_f64();
+    let per_second = workload.keys as f64 / seconds;
+    let (name, keys) = (system.name, workload.keys);
+    progress(&format!("{name}: {keys} keys in {seconds:.0} s, {per_second:.0} per second"));
+    Ok(())
+}
+
 /// Writes every key once more, in scattered order. Call it before any load, because it writes
 /// preloaded values.
 pub async fn overwrite(system: &System, workload: &Workload) -> Result<(), Failure> {
@@ -308,6 +324,17 @@ pub async fn read_all(system: &System, workload: &Workload) -> Result<(), Failur
     });
     let reads = stream::iter(reads).buffer_unordered(READERS);
     reads.try_collect::<()>().await.map_err(Failure::of("read the keys"))
+}
+
+/// Scans all keys. Returns the key count and the bytes of keys and values.
+pub async fn scan(client: &Client) -> Result<(u64, u64), Failure> {
+    let mut pages = client.scan(..).pages();
+    let (mut keys, mut bytes) = (0, 0);
+    while let Some(page) = pages.try_next().await.map_err(Failure::of("scan"))? {
+        keys += page.entries.len() as u64;
+        bytes += page.entries.iter().map(|e| (e.key.len() + e.value.len()) as u64).sum::<u64>();
+    }
+    Ok((keys, bytes))
 }
 
 /// Writes entries of a preload, and repeats the write if it fails.

@@ -1,4 +1,4 @@
-//! Scrapes a node's `/metrics`, sums and subtracts series, and reads what a process has used.
+//! Scrapes a node's `/metrics`, sums series, and reads what a process has used.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,14 +44,6 @@ impl Scrape {
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('{'))
         };
         self.0.iter().filter(|(series, _)| is_match(series)).map(|(_, value)| value).sum()
-    }
-
-    /// Returns the increase since an earlier scrape.
-    pub fn since(&self, earlier: &Scrape) -> Scrape {
-        let added = |(series, value): (&String, &f64)| {
-            (series.clone(), value - earlier.0.get(series).copied().unwrap_or(0.0))
-        };
-        Scrape(self.0.iter().map(added).collect())
     }
 
     /// Adds another node's values to these.
@@ -155,23 +147,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scrapes_are_summed_and_subtracted() {
+    fn scrapes_are_summed() {
         let earlier = Scrape::parse(
             "# HELP x X\nx_count{stage=\"a b\"} 1\nx_count{stage=\"b\"} 2\ny 0.5\n# EOF\n",
         );
-        let later = Scrape::parse(
+        let mut later = Scrape::parse(
             "x_count{stage=\"a b\"} 5\nx_count{stage=\"b\"} 2\ny 0.75\nx_counter 9\n",
         );
         assert_eq!((earlier.sum("x_count"), later.sum("x_count")), (3.0, 7.0));
         assert_eq!(later.sum("x_count{stage=\"a b\"}"), 5.0);
         assert_eq!(later.sum("nothing"), 0.0);
-        let mut added = later.since(&earlier);
-        assert_eq!(
-            (added.sum("x_count"), added.sum("y"), added.sum("x_counter")),
-            (4.0, 0.25, 9.0)
-        );
-        added.add(&earlier);
-        assert_eq!(added.sum("x_count"), 7.0);
+        later.add(&earlier);
+        assert_eq!((later.sum("x_count"), later.sum("y")), (10.0, 1.25));
     }
 
     #[test]

@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::{Binding, System};
-use crate::cluster::{Cluster, connect};
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
-use crate::load::{self, LoadOptions, read_all};
+use crate::load::{self, LoadOptions, overwrite, preload, read_all};
 use crate::page;
+use crate::peer::etcd::Etcd;
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::systems::{ComparedSystems, SHARDS, SystemsOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
 use streams::Streams;
 
@@ -59,7 +59,9 @@ pub struct Overload {
     pub rounds: usize,
     /// Measurement time per phase.
     pub window: Duration,
-    /// Whether Coracle's own clients also scan and watch. Plain gRPC callers are then left out.
+    /// Number of preloaded keys.
+    pub keys: u64,
+    /// Whether Coracle's own clients also scan and watch. The other callers are then left out.
     pub has_streams: bool,
 }
 
@@ -75,47 +77,47 @@ struct Subject<'a> {
 }
 
 impl Overload {
-    /// Measures a new cluster.
+    /// Measures a new cluster of Coracle, and then one of etcd on the same disk. Measures nothing
+    /// without permission to set a CPU quota.
     pub async fn run(
         self,
-        opts: &SystemsOptions,
+        nodes: &ClusterOptions,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        let cluster = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
-        let clients = connect(&cluster.addresses(), 1)?;
-        let checker = Arc::new(AnswerChecker::new(opts.workload.keys));
-        let system = System::from_clients(&clients, "default", checker);
-        preload(&system, &opts.workload, progress).await?;
-        self.measure_coracle(&cluster, &system, &opts.workload, results, progress).await?;
+        if let Err(failure) = check_permission() {
+            progress(&format!("skipping the overload: {failure}"));
+            return Ok(());
+        }
+        let workload = Workload::new(Mix::reads(50), Distribution::Uniform, self.keys, 256, 1)?;
+        let cluster = Cluster::start(nodes).await?;
+        self.measure_coracle(&cluster, &workload, results, progress).await?;
         cluster.stop().await;
-        Ok(())
-    }
-
-    /// Measures the Coracle and etcd that already run, which saves the preload.
-    pub async fn run_on(
-        self,
-        systems: &ComparedSystems,
-        results: &mut Results,
-        progress: &dyn Fn(&str),
-    ) -> Result<(), Failure> {
-        let ComparedSystems { cluster, coracle, etcd, etcd_callers, workload, .. } = systems;
-        self.measure_coracle(cluster, coracle, workload, results, progress).await?;
-        let system =
-            with_timeouts(etcd_callers, etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd));
+        if self.has_streams {
+            return Ok(());
+        }
+        let etcd = Etcd::start(&nodes.dir).await?;
+        let bindings = etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd).collect();
+        let loaded = System::new("etcd", bindings, Arc::new(AnswerChecker::new(self.keys)));
+        preload(&loaded, &workload, progress).await?;
+        read_all(&loaded, &workload).await?;
+        let system = with_timeouts(&loaded, loaded.bindings.clone());
         let subject =
             Subject { cells: ETCD, system, pids: etcd.pids(), cluster: None, streams: None };
-        self.measure(subject, workload, results, progress).await
+        self.measure(subject, &workload, results, progress).await
     }
 
     async fn measure_coracle(
         self,
         cluster: &Cluster,
-        loaded: &System,
         workload: &Workload,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
+        let (loader, checker) = (connect(&cluster.addresses(), 1)?, AnswerChecker::new(self.keys));
+        let loaded = &System::from_clients(&loader, "default", Arc::new(checker));
+        preload(loaded, workload, progress).await?;
+        overwrite(loaded, workload).await?;
         // Warm the caches first, so that cache misses do not distort the result.
         read_all(loaded, workload).await?;
         let subject = |cells, callers: System, streams| {
@@ -138,8 +140,7 @@ impl Overload {
         self.measure(subject(PLAIN, plain, None), workload, results, progress).await
     }
 
-    /// Measures the cells `before`, `during` and `after`, and the nodes' memory. Skipped without
-    /// permission to set a CPU quota.
+    /// Measures the cells `before`, `during` and `after`, and the nodes' memory.
     async fn measure(
         self,
         subject: Subject<'_>,
@@ -148,19 +149,12 @@ impl Overload {
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
         let Subject { cells, system, pids, cluster, streams } = subject;
-        let _quota = match Quota::together(&pids, CORES) {
-            Ok(quota) => quota,
-            Err(failure) => {
-                progress(&format!("skipping {cells}: {failure}"));
-                return Ok(());
-            }
-        };
-        let workload = workload.with_mix(Mix::reads(50), Distribution::Uniform);
+        let _quota = limit(&pids)?;
         let (window, warmup) = (self.window, self.window / 10);
         let mut at_peak = LoadOptions { callers: CALLERS_MIN, rate: 0, warmup, window, batch: 1 };
         let measure = async |phase: &str, load: LoadOptions| {
             let (cell, tallies) =
-                (format!("{cells}/{phase}"), load::run(&system, &workload, load).await?);
+                (format!("{cells}/{phase}"), load::run(&system, workload, load).await?);
             let mut row = Row::new(&cell, &tallies.all(), window);
             row.per_second = tallies.answered as f64 / window.as_secs_f64();
             let memory = cluster.map(|cluster| cluster.memory_bytes() as f64 / f64::from(1 << 20));
@@ -210,7 +204,11 @@ impl Overload {
 
 /// Fails unless this process may limit the servers.
 pub fn check_permission() -> Result<(), Failure> {
-    Quota::together(&[], CORES).map(drop).map_err(Failure::of("limit the servers' CPU time"))
+    limit(&[]).map(drop)
+}
+
+fn limit(pids: &[u32]) -> Result<Quota, Failure> {
+    Quota::together(pids, CORES).map_err(Failure::of("limit the servers' CPU time"))
 }
 
 /// Returns the line of progress of a phase. `memory` is that of all nodes, in MiB.

@@ -22,6 +22,22 @@ pub const KEYSPACE: &str = "default";
 /// Number of keys. They fit the caches, so that no disk read hides the cost of a check.
 pub const KEYS: u64 = 50_000;
 
+/// Number of keys beside etcd and Valkey, and under overload.
+pub const MANY_KEYS: u64 = 1_000_000;
+
+/// Rounds of a preset or a report, without `--quick`.
+pub const ROUNDS: usize = 3;
+
+/// Shards of a cluster that must be alike on any machine and release: the default of three nodes
+/// with fewer than eight cores.
+pub const SHARDS: u32 = 3;
+
+/// Connections for unary calls, to Coracle and to etcd.
+pub const CONNECTIONS: usize = 64;
+
+/// Callers of most loads.
+pub const CALLERS: usize = 256;
+
 /// Options of a benchmark that compares variants in alternating rounds.
 #[derive(Debug, Args)]
 pub struct RoundsOptions {

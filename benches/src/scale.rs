@@ -12,13 +12,12 @@ use crate::answer_check::AnswerChecker;
 use crate::binding::System;
 use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
-use crate::load::{self, LoadOptions};
+use crate::load::{self, LoadOptions, preload};
 use crate::metrics::cpu_time;
 use crate::page::{self, NONE};
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::rounds::{RoundsOptions, announced, turns};
-use crate::systems::preload;
 use crate::workload::{Distribution, Mix, Workload};
 
 /// The sizes of the clusters.

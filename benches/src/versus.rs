@@ -17,21 +17,19 @@ use clap::{Args, ValueEnum, value_parser};
 
 use crate::cluster::{ClusterOptions, program};
 use crate::failure::Failure;
+use crate::peer::etcd::Etcd;
 use crate::peer::postgres::Postgres;
+use crate::peer::redis::Redis;
 use crate::report;
 use crate::results::Results;
-use crate::rounds::RoundsOptions;
-use crate::suite::{CALLERS, CALLERS_SCANNING};
+use crate::rounds::{CALLERS, ROUNDS, RoundsOptions, SHARDS};
 use crate::workload::Mix;
 use comparison::{CLIENT, Column, Comparison, Layout, P50, P99, PER_ENTRY, RATE, SERVERS};
-use presets::Preset;
+use presets::{Plan, Preset};
 pub use queues::BacklogOptions;
 use queues::{WORKERS, Workers};
-use variant::{Store, Variant};
-use work::{ACCOUNTS, Calls, RECORDS, Work};
-
-/// Rounds of a preset, without `--quick`.
-const ROUNDS: usize = 3;
+use variant::Variant;
+use work::{ACCOUNTS, CALLERS_SCANNING, Calls, RECORDS, Work};
 
 /// Options of `versus`.
 #[derive(Debug, Args)]
@@ -119,6 +117,25 @@ pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     publish(&opts.preset, &opts.run, &mut Results::default(), progress).await
 }
 
+/// Runs the part of a report that compares with etcd and Valkey, on so many keys. Long turns take
+/// twice the time.
+pub async fn beside_peers(
+    run: &RoundsOptions,
+    keys: u64,
+    is_long: bool,
+    results: &mut Results,
+    progress: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    let (mut comparisons, layout) = presets::peers(&run.cluster(3, SHARDS)?, keys);
+    if is_long {
+        for comparison in &mut comparisons {
+            comparison.warmup *= 2;
+            comparison.window *= 2;
+        }
+    }
+    publish_plan(Preset::Peers, (comparisons, layout), run, results, progress).await
+}
+
 /// Runs the part of a report that compares with PostgreSQL.
 pub async fn beside_postgres(
     run: &RoundsOptions,
@@ -137,19 +154,31 @@ async fn publish(
 ) -> Result<(), Failure> {
     let nodes = run.cluster(3, 0)?;
     for &preset in presets {
-        let (comparisons, layout) = preset.plan(&nodes);
-        results.clear();
-        for comparison in &comparisons {
-            comparison.run(run.rounds(1, ROUNDS), results, progress).await?;
-        }
-        results.check_responses()?;
-        let mut table = comparison::table(&comparisons, &layout, results);
-        if comparisons[0].variants[0].store == Store::Postgres {
-            table += &format!("\nBeside {}.", Postgres::version());
-        }
-        run.page.publish(&name(preset), &table)?;
+        publish_plan(preset, preset.plan(&nodes), run, results, progress).await?;
     }
     Ok(())
+}
+
+/// Runs the comparisons of a preset, and publishes their table with the other systems' versions.
+async fn publish_plan(
+    preset: Preset,
+    (comparisons, layout): Plan,
+    run: &RoundsOptions,
+    results: &mut Results,
+    progress: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    results.clear();
+    for comparison in &comparisons {
+        comparison.run(run.rounds(1, ROUNDS), results, progress).await?;
+    }
+    results.check_responses()?;
+    let versions = match preset {
+        Preset::Postgres | Preset::Cold => format!("\nBeside {}.", Postgres::version()),
+        Preset::Peers => format!("\nBeside {}, and Valkey {}.", Etcd::version(), Redis::number()),
+        _ => String::new(),
+    };
+    let table = comparison::table(&comparisons, &layout, results);
+    run.page.publish(&name(preset), &format!("{table}{versions}"))
 }
 
 impl ProgramsOptions {
@@ -207,7 +236,7 @@ impl ProgramsOptions {
         match load {
             Load::Puts => Work::Calls(calls(0)),
             Load::Gets => Work::Calls(calls(100)),
-            Load::Scans => Work::Scans,
+            Load::Scans => Work::Scans(Calls::reads(100)),
             Load::ShortScans => Work::Calls(Calls {
                 mix: Mix([0, 0, 0, 100, 0, 0]),
                 callers: self.callers.unwrap_or(CALLERS_SCANNING),

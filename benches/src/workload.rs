@@ -165,11 +165,6 @@ impl Workload {
         Workload { added, ..self.clone() }
     }
 
-    /// Returns the 16-byte key for `number`. Keys sort in numeric order.
-    pub fn key(&self, number: u64) -> Bytes {
-        key(number)
-    }
-
     /// Returns the value size.
     pub fn value_bytes(&self) -> usize {
         self.value_bytes
@@ -193,7 +188,7 @@ pub fn scattered(position: u64, keys: u64) -> u64 {
     (u128::from(position) * STRIDE % u128::from(keys)) as u64
 }
 
-/// Returns the key for `number`.
+/// Returns the 16-byte key for `number`. Keys sort in numeric order.
 pub fn key(number: u64) -> Bytes {
     let mut key = *b"key/000000000000";
     let mut left = number;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::variant::{ETCD, Variant};
+use super::variant::{CORACLE, ETCD, VALKEY, Variant};
 use super::work::{Calls, Done, Target, Work};
 use crate::backup::commands::Site;
 use crate::failure::Failure;
@@ -10,7 +10,9 @@ use crate::page::{self, NONE};
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::rounds::{announced, turns};
-use crate::stages::ENTRIES;
+
+/// The metric that counts the Raft entries with writes.
+const ENTRIES: &str = "coracle_stage_duration_seconds_count{stage=\"propose\"}";
 
 /// Names of a turn's figures, which are also their headings. Times in µs are CPU time per
 /// operation.
@@ -55,6 +57,8 @@ pub(super) enum Layout {
     Stacked(Vec<Column>),
     /// A row for each load, with each column once per variant. All loads have the same variants.
     SideBySide(Vec<Column>),
+    /// A row for each load, with Coracle beside etcd and Valkey. A load may lack either.
+    Peers,
 }
 
 impl Column {
@@ -196,6 +200,7 @@ pub(super) fn table(comparisons: &[Comparison], layout: &Layout, results: &Resul
     let table = match layout {
         Layout::Stacked(columns) => stacked(comparisons, columns, results),
         Layout::SideBySide(columns) => side_by_side(comparisons, columns, results),
+        Layout::Peers => peers(comparisons, results),
     };
     table + &results.failures_text()
 }
@@ -235,6 +240,26 @@ fn side_by_side(comparisons: &[Comparison], columns: &[Column], results: &Result
     page::table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), 1, &rows)
 }
 
+/// Renders [`Layout::Peers`]. The ratio to etcd is the range of the rounds' ratios.
+fn peers(comparisons: &[Comparison], results: &Results) -> String {
+    let row = |comparison: &Comparison| {
+        let median = |variant, figure| comparison.show(variant, Column::Median(figure), results);
+        let [ours, etcd] = [CORACLE, ETCD].map(|name| format!("{}/{RATE}", comparison.cell(name)));
+        let range = results.ratio_range(&ours, &etcd);
+        let range = range.map(|(low, high)| [low, high].map(report::rate).join("–"));
+        vec![
+            comparison.name.clone(),
+            median(CORACLE, RATE),
+            median(CORACLE, P99),
+            median(ETCD, RATE),
+            range.unwrap_or_else(|| NONE.to_owned()),
+            median(VALKEY, RATE),
+        ]
+    };
+    let rows: Vec<Vec<String>> = comparisons.iter().map(row).collect();
+    page::table(&["per second", CORACLE, P99, ETCD, "× etcd", VALKEY], 1, &rows)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -265,5 +290,17 @@ mod tests {
         let text = table(std::slice::from_ref(&comparison), &layout, &results);
         assert!(text.replace(' ', "").contains("|puts|200|200|50.0|1.00|0.25|"), "{text}");
         assert!(text.contains("- puts/b: `TimedOut` (3)"), "{text}");
+    }
+
+    #[test]
+    fn the_peers_have_a_range_of_ratios_and_may_be_missing() {
+        let mut results = Results::default();
+        for (variant, rate) in [(CORACLE, 600.0), (ETCD, 100.0), (CORACLE, 400.0), (ETCD, 200.0)] {
+            results.record_figure(&format!("puts/{variant}/{RATE}"), rate);
+        }
+        let variants = vec![Variant::new(CORACLE, ClusterOptions::default())];
+        let comparison = Comparison::new("puts", Work::Calls(Calls::reads(0)), variants);
+        let text = table(&[comparison], &Layout::Peers, &results).replace(' ', "");
+        assert!(text.ends_with("|puts|500|–|150|2.00–6.00|–|\n"), "{text}");
     }
 }

@@ -8,19 +8,21 @@ use super::comparison::Column::{Median, RatioOfMedians};
 use super::comparison::Layout::{self, SideBySide, Stacked};
 use super::comparison::{Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
 use super::queues::{WORKERS, Workers};
-use super::variant::Variant;
+use super::variant::{CORACLE, Variant};
 use super::votes::POLLS;
-use super::work::{ACCOUNTS, Calls, RECORDS, Work};
+use super::work::{ACCOUNTS, BATCH, CALLERS_SCANNING, Calls, RECORDS, Work};
 use crate::cluster::ClusterOptions;
-use crate::suite::{BATCH, CALLERS, CALLERS_WIDE};
-use crate::systems::SHARDS;
-use crate::workload::Mix;
+use crate::rounds::{CALLERS, MANY_KEYS, SHARDS};
+use crate::workload::{Mix, ycsb};
 
 /// Accounts of the contended transfers.
 const FEW_ACCOUNTS: usize = 10;
 
 /// Callers beside PostgreSQL, each of which needs a process there; its default limit.
 const CALLERS_SQL: usize = 100;
+
+/// Operations in flight of a bulk load: eight batches.
+const CALLERS_WIDE: usize = 8 * BATCH;
 
 /// A published comparison.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -31,6 +33,8 @@ pub(super) enum Preset {
     Shapes,
     /// Transfers on 3 and 16 shards, beside etcd
     Transfers,
+    /// Gets, puts, YCSB and scans on a million keys, beside etcd and Valkey
+    Peers,
     /// Gets, puts, transfers, votes and a queue, beside PostgreSQL
     Postgres,
     /// Data beyond the memory on disks with slow reads, beside PostgreSQL
@@ -46,7 +50,7 @@ pub(super) enum Preset {
 }
 
 /// The comparisons of a preset, and the layout of its table.
-type Plan = (Vec<Comparison>, Layout);
+pub(super) type Plan = (Vec<Comparison>, Layout);
 
 impl Preset {
     /// Plans the comparisons for the program and the disk of `nodes`.
@@ -56,6 +60,7 @@ impl Preset {
             Preset::Cpu => cpu(nodes),
             Preset::Shapes => shapes(nodes),
             Preset::Transfers => transfers(nodes),
+            Preset::Peers => peers(nodes, MANY_KEYS),
             Preset::Postgres => postgres(nodes),
             Preset::Cold => cold(nodes),
             Preset::Poll => poll(nodes),
@@ -110,6 +115,34 @@ fn transfers(nodes: &ClusterOptions) -> Plan {
     (comparisons.into(), SideBySide(vec![Median(RATE)]))
 }
 
+/// Plans [`Preset::Peers`] on so many keys.
+pub(super) fn peers(nodes: &ClusterOptions, keys: u64) -> Plan {
+    let all = [Variant::new(CORACLE, nodes.clone()), Variant::etcd(nodes), Variant::valkey(nodes)];
+    let (alone, with_etcd, all) = (&all[..1], &all[..2], &all[..]);
+    let mut comparisons = Vec::new();
+    let mut add = |name: String, work: Work, variants: &[Variant]| {
+        let comparison = Comparison::new(name, work, variants.to_vec());
+        comparisons.push(Comparison { window: Duration::from_secs(4), ..comparison });
+    };
+    let gets = Calls { keys, is_aged: true, ..Calls::reads(100) };
+    for (name, calls, variants) in [
+        ("bulk", Calls { callers: CALLERS_WIDE, is_bulk: true, ..gets }, all),
+        ("concurrent", gets, with_etcd),
+        ("plain", Calls { is_unary: true, ..gets }, all),
+        ("lone", Calls { callers: 1, ..gets }, all),
+    ] {
+        add(format!("{name} gets"), Work::Calls(calls), variants);
+        add(format!("{name} puts"), Work::Calls(Calls { mix: Mix::reads(0), ..calls }), variants);
+    }
+    for (letter, callers) in [('A', CALLERS), ('B', CALLERS), ('E', CALLERS_SCANNING)] {
+        let (mix, distribution) = ycsb(letter).expect("YCSB has these workloads");
+        let calls = Calls { mix, distribution, callers, ..gets };
+        add(format!("YCSB {letter}"), Work::Calls(calls), with_etcd);
+    }
+    add("scanned keys".to_owned(), Work::Scans(gets), alone);
+    (comparisons, Layout::Peers)
+}
+
 fn postgres(nodes: &ClusterOptions) -> Plan {
     let mut comparisons = Vec::new();
     for (name, reads) in [("gets", 100), ("puts", 0)] {
@@ -156,7 +189,7 @@ fn cold(nodes: &ClusterOptions) -> Plan {
 
 /// Compares Coracle with PostgreSQL, to which the ratios are relative.
 fn beside_postgres(name: &str, work: Work, nodes: &ClusterOptions, clients: usize) -> Comparison {
-    let variants = [Variant::postgres(nodes), Variant::new("Coracle", nodes.clone())];
+    let variants = [Variant::postgres(nodes), Variant::new(CORACLE, nodes.clone())];
     let variants = variants.map(|variant| Variant { clients, ..variant });
     Comparison { window: Duration::from_secs(2), ..Comparison::new(name, work, variants.into()) }
 }

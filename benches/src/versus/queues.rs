@@ -22,8 +22,7 @@ use crate::failure::Failure;
 use crate::page;
 use crate::report;
 use crate::results::Results;
-use crate::rounds::{KEYSPACE, RoundsOptions, announced};
-use crate::systems::SHARDS;
+use crate::rounds::{KEYSPACE, RoundsOptions, SHARDS, announced};
 use crate::tally::Tally;
 use crate::workload::key;
 

@@ -9,15 +9,17 @@ use futures_util::future::join_all;
 use crate::backup::commands::Site;
 use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
-use crate::metrics::cpu_time;
 use crate::peer::etcd::Etcd;
 use crate::peer::etcd_api::Kv;
 use crate::peer::postgres::Postgres;
 use crate::peer::postgres_api::Connection;
-use crate::systems::CONNECTIONS;
+use crate::peer::redis::Redis;
+use crate::rounds::CONNECTIONS;
 
-/// The name of etcd's variant.
+/// The names of the variants that stand for a system.
+pub(super) const CORACLE: &str = "Coracle";
 pub(super) const ETCD: &str = "etcd";
+pub(super) const VALKEY: &str = "Valkey";
 
 /// Clients of a variant, by default. Votes, transfers and queues use them all.
 pub(super) const CLIENTS: usize = 3;
@@ -50,6 +52,8 @@ pub(super) enum Store {
     Etcd,
     /// A primary of PostgreSQL with two standbys.
     Postgres,
+    /// One node of Valkey, which runs only gets and puts.
+    Valkey,
 }
 
 /// A variant's servers. Dropping it kills them and removes their data.
@@ -62,6 +66,7 @@ pub(super) enum Servers {
     Coracle(Box<Cluster>, Vec<Client>),
     Etcd(Etcd, Vec<Kv>),
     Postgres(Box<Postgres>, Vec<Connection>),
+    Valkey(Box<Redis>),
 }
 
 /// One caller's connection.
@@ -93,6 +98,11 @@ impl Variant {
         Variant { store: Store::Postgres, ..Variant::new("PostgreSQL", nodes.clone()) }
     }
 
+    /// Returns Valkey, on the disk of `nodes`.
+    pub(super) fn valkey(nodes: &ClusterOptions) -> Variant {
+        Variant { store: Store::Valkey, ..Variant::new(VALKEY, nodes.clone()) }
+    }
+
     /// Starts the servers, and connects to them.
     pub(super) async fn start(&self, site: &Site<'_>) -> Result<Running, Failure> {
         let mut nodes = site.allow(&self.nodes);
@@ -115,6 +125,7 @@ impl Variant {
                 let connections = postgres.connect(self.clients).await?;
                 Servers::Postgres(Box::new(postgres), connections)
             }
+            Store::Valkey => Servers::Valkey(Box::new(Redis::start(&nodes.dir).await?)),
         };
         Ok(Running { servers })
     }
@@ -134,12 +145,13 @@ impl Running {
         if let Servers::Coracle(_, clients) = &self.servers { clients } else { &[] }
     }
 
-    /// Returns the load's connections, which its callers use round-robin.
+    /// Returns the load's connections, which its callers use round-robin; none for Valkey.
     pub(super) fn links(&self) -> Vec<Link> {
         match &self.servers {
             Servers::Coracle(_, all) => all.iter().cloned().map(Link::Coracle).collect(),
             Servers::Etcd(_, all) => all[..CLIENTS].iter().cloned().map(Link::Etcd).collect(),
             Servers::Postgres(_, all) => all.iter().cloned().map(Link::Postgres).collect(),
+            Servers::Valkey(_) => Vec::new(),
         }
     }
 
@@ -160,19 +172,19 @@ impl Running {
     fn slow_io(&self) -> Option<&SlowIo> {
         match &self.servers {
             Servers::Coracle(cluster, _) => cluster.slow_io(),
-            Servers::Etcd(..) => None,
+            Servers::Etcd(..) | Servers::Valkey(_) => None,
             Servers::Postgres(postgres, _) => postgres.slow_io(),
         }
     }
 
     /// Returns the total CPU time of the servers.
     pub(super) fn cpu_time(&self) -> Duration {
-        let pids = match &self.servers {
-            Servers::Coracle(cluster, _) => cluster.pids(),
-            Servers::Etcd(etcd, _) => etcd.pids(),
-            Servers::Postgres(postgres, _) => return postgres.cpu_time(),
-        };
-        pids.into_iter().map(Some).map(cpu_time).sum()
+        match &self.servers {
+            Servers::Coracle(cluster, _) => cluster.cpu_time(),
+            Servers::Etcd(etcd, _) => etcd.cpu_time(),
+            Servers::Postgres(postgres, _) => postgres.cpu_time(),
+            Servers::Valkey(valkey) => valkey.cpu_time(),
+        }
     }
 
     /// Stops the servers. Fails if one has ended by itself, or if a slow disk delayed no read.
@@ -182,7 +194,7 @@ impl Running {
         }
         let (mut cluster, clients) = match self.servers {
             Servers::Coracle(cluster, clients) => (cluster, clients),
-            Servers::Etcd(..) => return Ok(()),
+            Servers::Etcd(..) | Servers::Valkey(_) => return Ok(()),
             Servers::Postgres(postgres, _) => return postgres.check_running().await,
         };
         // Two nodes would still answer, and at a lower cost.

@@ -22,11 +22,15 @@ use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::metrics::cpu_time;
-use crate::rounds::{KEYS, KEYSPACE};
-use crate::suite::{BATCH, CALLERS};
-use crate::systems::{CONNECTIONS, scan};
+use crate::rounds::{CALLERS, CONNECTIONS, KEYS, KEYSPACE};
 use crate::tally::Tally;
 use crate::workload::{Distribution, Mix, OpKind, Workload, key};
+
+/// Keys in a batch of a bulk load, which is the most that etcd takes.
+pub(super) const BATCH: usize = 128;
+
+/// Callers of short scans. etcd's are slow, so those of more callers could outlast the measurement.
+pub(super) const CALLERS_SCANNING: usize = 8;
 
 /// Accounts of the transfers without contention.
 pub(super) const ACCOUNTS: usize = 100_000;
@@ -48,8 +52,8 @@ const SMALL_BYTES_MAX: u64 = 4 << 10;
 pub(super) enum Work {
     /// Calls to preloaded keys.
     Calls(Calls),
-    /// One caller's scans of all preloaded keys. Each key counts as an operation.
-    Scans,
+    /// One caller's scans of all keys that such calls would find. Each key counts as an operation.
+    Scans(Calls),
     /// Transactions that read two accounts and write both.
     Transfers { accounts: usize, callers: usize },
     /// Votes of the example application, in polls of Zipfian popularity.
@@ -72,6 +76,7 @@ pub(super) enum Work {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Calls {
     pub(super) mix: Mix,
+    pub(super) distribution: Distribution,
     pub(super) callers: usize,
     /// Total operations per second; 0 for a closed loop.
     pub(super) rate: u64,
@@ -83,6 +88,9 @@ pub(super) struct Calls {
     pub(super) is_separate: bool,
     /// Whether another system gets as many operations in flight, but in batches.
     pub(super) is_bulk: bool,
+    /// Whether Coracle's keys are overwritten once, because keys written in order are unusually
+    /// cheap to read. The load then waits for the compactions.
+    pub(super) is_aged: bool,
     pub(super) keys: u64,
     pub(super) value_bytes: usize,
 }
@@ -120,20 +128,22 @@ impl Calls {
     pub(super) fn reads(percent: u32) -> Calls {
         Calls {
             mix: Mix::reads(percent),
+            distribution: Distribution::Uniform,
             callers: CALLERS,
             rate: 0,
             is_half_peak: false,
             is_unary: false,
             is_separate: false,
             is_bulk: false,
+            is_aged: false,
             keys: KEYS,
             value_bytes: 256,
         }
     }
 
     fn workload(self) -> Result<Workload, Failure> {
-        let keys = self.keys.min(KEYS * SMALL_BYTES_MAX / self.value_bytes as u64);
-        Workload::new(self.mix, Distribution::Uniform, keys, self.value_bytes, 1)
+        let keys = self.keys * SMALL_BYTES_MAX / SMALL_BYTES_MAX.max(self.value_bytes as u64);
+        Workload::new(self.mix, self.distribution, keys, self.value_bytes, 1)
     }
 
     fn options(self, system: &System, window: Duration) -> LoadOptions {
@@ -175,7 +185,10 @@ impl Target {
         work: Work,
     ) -> Result<Target, Failure> {
         let running = variant.start(site).await?;
-        let calls = if let Work::Calls(calls) = work { calls } else { Calls::reads(100) };
+        let calls = match work {
+            Work::Calls(calls) | Work::Scans(calls) => calls,
+            _ => Calls::reads(100),
+        };
         let workload = calls.workload()?;
         let checker = Arc::new(AnswerChecker::new(workload.keys));
         let mut system = match &running.servers {
@@ -190,23 +203,32 @@ impl Target {
                 let bindings = all.iter().cloned().map(Binding::Postgres).collect();
                 System::new("PostgreSQL", bindings, checker)
             }
+            Servers::Valkey(valkey) => {
+                System::new("Valkey", vec![Binding::Redis(valkey.connection())], checker)
+            }
         };
-        let link = &running.links()[0];
+        let links = running.links();
         let (mut votes, mut idle, finished) = (None, JoinSet::new(), Arc::default());
         match work {
-            Work::Calls(_) | Work::Scans => {
+            Work::Calls(_) | Work::Scans(_) => {
                 load::fill(&system, &workload).await?;
+                if calls.is_aged
+                    && let Servers::Coracle(cluster, _) = &running.servers
+                {
+                    load::overwrite(&system, &workload).await?;
+                    site.settle(cluster).await;
+                }
                 // Larger values would not fit its batches, so only the warm-up reads them.
                 if calls.value_bytes as u64 <= SMALL_BYTES_MAX && variant.read_delay.is_none() {
                     load::read_all(&system, &workload).await?;
                 }
             }
-            Work::Transfers { accounts, .. } => transfers::open(link, accounts).await?,
-            Work::Votes { polls, .. } => votes = Some(Votes::open(link, polls).await?),
-            Work::Pushes(_) => queues::fill(link, 0).await?,
-            Work::Tasks(_) => queues::fill(link, TASKS).await?,
+            Work::Transfers { accounts, .. } => transfers::open(&links[0], accounts).await?,
+            Work::Votes { polls, .. } => votes = Some(Votes::open(&links[0], polls).await?),
+            Work::Pushes(_) => queues::fill(&links[0], 0).await?,
+            Work::Tasks(_) => queues::fill(&links[0], TASKS).await?,
             Work::Handovers(workers) => {
-                queues::fill(link, 0).await?;
+                queues::fill(&links[0], 0).await?;
                 idle = queues::wait_idle(running.clients(), workers, &finished);
             }
             Work::Changes => {
@@ -241,15 +263,17 @@ impl Target {
         let (answered, took) = match self.work {
             Work::Calls(calls) => {
                 let opts = calls.options(&self.system, window);
-                let tallies = load::run(&self.system, &calls.workload()?, opts).await?;
+                // Preparing a skewed distribution takes time.
+                let (workload, began) = (calls.workload()?, Instant::now());
+                let tallies = load::run(&self.system, &workload, opts).await?;
                 done.puts.add(&tallies.of(OpKind::Put));
                 all.add(&tallies.all());
                 (all.ok, began.elapsed())
             }
-            Work::Scans => {
+            Work::Scans(Calls { keys, .. }) => {
                 while began.elapsed() < window {
-                    let took = expect_keys(self.running.cluster()?, KEYS).await?;
-                    all.record_many(took, KEYS, None);
+                    let took = expect_keys(self.running.cluster()?, keys).await?;
+                    all.record_many(took, keys, None);
                 }
                 (all.ok, began.elapsed())
             }
@@ -294,19 +318,19 @@ impl Target {
 
     /// Checks what the load has left, and stops the servers.
     pub(super) async fn stop(mut self) -> Result<(), Failure> {
-        let link = &self.running.links()[0];
+        let links = self.running.links();
         if let Work::Transfers { .. } = self.work {
-            transfers::check_sum(link).await?;
+            transfers::check_sum(&links[0]).await?;
         }
         if let Some(votes) = &self.votes {
-            votes.check_sums(link).await?;
+            votes.check_sums(&links[0]).await?;
         }
         if let Some(ended) = self.idle.try_join_next() {
             ended.map_err(Failure::of("a worker"))??;
         }
         self.idle.shutdown().await;
         if let Work::Tasks(_) | Work::Handovers(_) = self.work {
-            queues::check_empty(link).await?;
+            queues::check_empty(&links[0]).await?;
         }
         self.running.stop().await
     }
@@ -336,7 +360,7 @@ impl Done {
 /// Scans all keys, and returns the time. Fails unless there are `expected` keys.
 async fn expect_keys(cluster: &Cluster, expected: u64) -> Result<Duration, Failure> {
     let began = Instant::now();
-    match scan(cluster.client()).await? {
+    match load::scan(cluster.client()).await? {
         (keys, _) if keys == expected => Ok(began.elapsed()),
         (keys, _) => Err(Failure::new(format!("a scan found {keys} of {expected} keys"))),
     }
@@ -361,6 +385,14 @@ fn write_records(path: &str, records: u64) -> std::io::Result<()> {
 mod tests {
     use super::*;
     use crate::cluster::ClusterOptions;
+
+    #[test]
+    fn only_large_values_have_fewer_keys() {
+        let keys = |value_bytes| {
+            Calls { keys: 1 << 20, value_bytes, ..Calls::reads(0) }.workload().unwrap().keys
+        };
+        assert_eq!([256, 4 << 10, 64 << 10].map(keys), [1 << 20, 1 << 20, 1 << 16]);
+    }
 
     #[tokio::test]
     async fn postgres_runs_every_load_and_the_checks_notice_damage() {

@@ -16,9 +16,7 @@ use crate::page;
 use crate::peer::etcd::Etcd;
 use crate::report::Row;
 use crate::results::{Quantile, Results};
-use crate::rounds::{self, KEYS, RoundsOptions, turns};
-use crate::suite::CALLERS;
-use crate::systems::{CONNECTIONS, SHARDS};
+use crate::rounds::{self, CALLERS, CONNECTIONS, KEYS, RoundsOptions, SHARDS, turns};
 use crate::tally::Tally;
 use crate::workload::Mix;
 

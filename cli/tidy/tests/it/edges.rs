@@ -109,7 +109,7 @@ const EDGES: &Edges = &[
             "storage-env",
         ],
     ),
-    ("benches", &["client", "jepsen-cluster", "proto", "server-base", "storage", "storage-env"]),
+    ("benches", &["client", "jepsen-cluster", "proto", "server-base"]),
 ];
 
 /// Further dependencies that only a crate's tests have.
@@ -122,8 +122,7 @@ const FEATURES: &str = "features";
 /// Crates with their dependencies, by package name without [`PREFIX`].
 type Edges = [(&'static str, &'static [&'static str])];
 
-/// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
-/// RocksDB as an upper bound.
+/// Packages restricted to certain crates, so that replacing one stays local.
 const RESTRICTED: &[(&str, &[&str])] = &[
     ("napi", &["node"]),
     ("object_store", &["backup"]),
@@ -132,7 +131,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("openraft-rt-tokio", &["raft"]),
     ("pyo3", &["python"]),
     ("rust-librocksdb-sys", &["storage"]),
-    ("rust-rocksdb", &["storage", "benches"]),
+    ("rust-rocksdb", &["storage"]),
 ];
 
 #[test]
@@ -196,7 +195,7 @@ fn the_rules_can_fail() {
     }
     expect_one(&escaped(&[package("raft").needs("rust-rocksdb", Kind::Normal)]), "rust-rocksdb");
     assert!(escaped(&[package("raft").needs("openraft", Kind::Normal)]).is_empty());
-    assert!(escaped(&[package("benches").needs("rust-rocksdb", Kind::Normal)]).is_empty());
+    assert!(escaped(&[package("storage").needs("rust-rocksdb", Kind::Normal)]).is_empty());
 
     let mut scripted = package("proto");
     scripted.build_script = true;
