@@ -346,8 +346,8 @@ impl Config {
         Config::load(&sources)
     }
 
-    /// Lists the values that are hardly what their author meant, such as `~/data`. They are errors
-    /// for a node without data. One that has joined a cluster with them starts, and warns.
+    /// Lists the values that are hardly what their author meant, such as `~/data`. A node does not
+    /// start with them.
     pub fn doubts(&self) -> impl Iterator<Item = &Problem> {
         self.settings.values().filter_map(|setting| setting.doubt.as_ref())
     }

@@ -241,7 +241,7 @@ async fn a_waiter_names_a_key_that_never_expires_and_a_guard_outlasts_renewals()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_reads_one_state_through_expiry_and_a_split() {
     let bench = Fixture::start(3).await;
-    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["rebalance", "set", "--automatic", "off"], 0).await;
     bench.expect(&["keyspace", "create", "shop", "--entity", "delimiter:/"], 0).await;
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
     let client = Client::builder().seeds(seeds).operation_timeout(LIMIT).connect_lazy().unwrap();

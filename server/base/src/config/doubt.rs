@@ -1,8 +1,5 @@
 //! Finds values that are valid, but hardly what their author meant: paths that a shell or a template
 //! was to rewrite, and empty variables that hide a list in the file.
-//!
-//! Earlier releases took them literally, and a node may have its data at such a path. So they stop
-//! only a node that has no data; see [`super::Config::doubts`].
 
 use super::problem::{Code, Origin, ValueError};
 use super::value::{Kind, Value};

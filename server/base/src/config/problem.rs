@@ -126,13 +126,6 @@ pub struct Problem {
     pub fix: String,
 }
 
-impl Problem {
-    /// Describes the problem in one line, without the file's text.
-    pub fn line(&self) -> String {
-        format!("{} ({}): {}", self.message, self.origin, self.fix)
-    }
-}
-
 impl fmt::Display for Problem {
     /// Writes several lines, without a trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -516,7 +516,7 @@ fn a_key_in_place_of_its_path_is_not_repeated() {
 }
 
 fn doubts(sources: &Sources) -> Vec<String> {
-    load(sources).doubts().map(Problem::line).collect()
+    load(sources).doubts().map(|it| format!("{} ({}): {}", it.message, it.origin, it.fix)).collect()
 }
 
 #[test]

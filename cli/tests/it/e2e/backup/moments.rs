@@ -67,7 +67,7 @@ async fn a_continuous_backup_undoes_a_delete_and_fills_a_new_cluster() {
         site.expect(command, 0).await;
     }
     let before = site.live("users").await;
-    site.expect("del order/17 -k users", 0).await;
+    site.expect("delete order/17 -k users", 0).await;
     site.expect("put order/18 open -k users", 0).await;
     changes(&site, "--key order/18", 1).await;
 

@@ -76,7 +76,7 @@ async fn no_spare(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn forgotten(drill: &mut Drill) -> Result<(), String> {
-    drill.testbed.operator.run_line("coracle rebalance auto off").await?;
+    drill.testbed.operator.run_line("coracle rebalance set --automatic off").await?;
     drill.testbed.operator.run_line("coracle rebalance set --moves-at-a-time 1").await?;
     add_n4(drill).await?;
     drill.begin().await?;
