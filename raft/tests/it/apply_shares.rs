@@ -73,9 +73,10 @@ fn clients_that_release_nothing_are_refused_first() {
         let served = [1, 2, 3].map(|client| send(&mut group, client, 0..2_000, 0));
         assert_eq!(served, [1_000, 500, 250]);
         assert_eq!(send(&mut group, 1, 0..1_000, 0), 1_000, "retries find their results");
-        for first in (0..1_000).step_by(100) {
-            assert_eq!(send(&mut group, 4, first..first + 100, first), 100);
+        for first in (0..1_000).step_by(50) {
+            assert_eq!(send(&mut group, 4, first..first + 50, first), 50);
         }
+        assert_eq!(send(&mut group, 5, 0..100, 0), 16, "the last tenth is for small clients");
         group.now_ms += AGE_MS_MIN + 1;
         // Each write evicts only a few, also one that is refused.
         send(&mut group, 1, 2_000..2_010, 0);
