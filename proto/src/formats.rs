@@ -3,9 +3,15 @@
 //! A cluster uses only formats up to its *active version*, which the shard map names. So during an
 //! upgrade the previous release can read everything, and can come back. `coracle upgrade finalize`
 //! raises the active version once every node knows the next one. It never falls.
+//!
+//! Every cluster is at least at the [`FLOOR`], whatever its map says. A starting node marks its
+//! directory with the floor, which keeps out the programs that do not know it. So only newer
+//! versions have gates. Each release raises the floor, and deletes its predecessor's gates.
 
 use crate::reason::{Fault, Reason};
 
+/// The newest version of the previous release, which needs no finalizing.
+pub const FLOOR: u32 = 6;
 /// The formats of the first release.
 pub const FIRST: u32 = 1;
 /// Adds the log entry of an increment that keeps or sets a TTL.
@@ -36,9 +42,10 @@ pub const TASK_RELEASE: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 
-/// Reads a version from a message. The first release sends none, which arrives as 0.
+/// Reads an active or marked version, and raises it to the floor. It must not be used to decide
+/// whether a peer knows the floor.
 pub fn from_wire(version: u32) -> u32 {
-    version.max(FIRST)
+    version.max(FLOOR)
 }
 
 /// Refuses `what`, a singular noun phrase, if the `active` version is below the `needed` one.
@@ -60,10 +67,10 @@ mod tests {
 
     #[test]
     fn a_format_is_refused_until_its_version_is_active() {
-        assert_eq!(require(0, FIRST, "a put"), Ok(()));
-        assert_eq!(require(COUNTER_TTL + 1, COUNTER_TTL, "a counter"), Ok(()));
-        let fault = require(0, COUNTER_TTL, "a counter").unwrap_err();
+        assert_eq!(require(0, FLOOR, "a put"), Ok(()));
+        assert_eq!(require(NEWEST, NEWEST, "a release"), Ok(()));
+        let fault = require(0, NEWEST, "a release").unwrap_err();
         assert_eq!(fault.reason, Reason::Unsupported);
-        assert!(fault.message.contains("is at 1") && fault.message.contains("upgrade finalize"));
+        assert!(fault.message.contains("is at 6") && fault.message.contains("upgrade finalize"));
     }
 }

@@ -198,7 +198,7 @@ impl Host {
             observer: options.observer,
             snapshot_slots: Arc::default(),
             reserve_bytes: AtomicU64::new(0),
-            active_version: AtomicU32::new(coracle_proto::formats::FIRST),
+            active_version: AtomicU32::new(coracle_proto::formats::FLOOR),
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),

@@ -243,10 +243,7 @@ impl PeerTransport {
     /// [`PeerEvents::required_version`] has reached that, so that they cannot return.
     pub fn disconnect_older(&self, version: u32) {
         // Without an incarnation, the node has not shaken hands.
-        let is_older = |known: &KnownNode| {
-            known.incarnation != 0
-                && coracle_proto::formats::from_wire(known.newest_version) < version
-        };
+        let is_older = |known: &KnownNode| known.incarnation != 0 && known.newest_version < version;
         for known in self.peers().into_iter().filter(is_older) {
             self.hub.gates.close(NodeId(known.node), u64::MAX);
             if let Some(peer) = self.hub.peer(NodeId(known.node)) {

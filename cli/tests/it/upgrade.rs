@@ -1,12 +1,11 @@
 //! Runs the current binary on the data directories and backups of earlier releases. All data must be
-//! readable, writes and backups must work, and file formats must stay the same until the upgrade is
-//! finalized. The golden files are never regenerated.
+//! readable, and every feature of the floor must work at once. The golden files are never
+//! regenerated.
 //!
 //! `golden/first-release.txt` holds a directory in the first formats, one file per line. It has two
 //! shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
 //! `golden/releases/` has an archive per release, which `make.py` there describes.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -15,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_proto::formats::{FLOOR, NEWEST};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -26,29 +26,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Log segment size. A segment's trailing zeros are not stored in the golden file.
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
-/// The releases that have an archive, each with its active version.
-const RELEASES: [(&str, u32); 6] =
-    [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4), ("0.5.0", 5), ("0.6.0", 6)];
+/// The releases that have an archive.
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")
-}
-
-/// Reads all files under `dir`, keyed by relative path.
-fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let (mut found, mut dirs) = (BTreeMap::new(), vec![dir.to_owned()]);
-    while let Some(at) = dirs.pop() {
-        for entry in fs::read_dir(at).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                dirs.push(path);
-                continue;
-            }
-            let name = path.strip_prefix(dir).unwrap().to_str().unwrap().to_owned();
-            found.insert(name, fs::read(&path).unwrap());
-        }
-    }
-    found
 }
 
 fn unpack(packed: &str, dir: &Path) {
@@ -71,28 +53,10 @@ fn unpack_release(release: &str, home: &Path) -> Value {
     serde_json::from_slice(&fs::read(home.join("expected.json")).unwrap()).unwrap()
 }
 
-/// Returns the format version that each kind of file declares.
-fn formats(dir: &Path) -> BTreeMap<String, String> {
-    let mut formats = BTreeMap::new();
-    for (name, bytes) in files(dir) {
-        if name.starts_with("log/") && name.ends_with(".log") {
-            assert_eq!(&bytes[..8], b"coraclog", "{name}");
-            let version = u32::from_le_bytes(bytes[8..12].try_into().unwrap());
-            let known = formats.insert("log".to_owned(), version.to_string());
-            assert!(known.is_none_or(|known| known == version.to_string()), "{name}: {version}");
-        }
-        if ["IDENTITY", "PEERS", "MAP", "SALT"].contains(&&*name) {
-            // Both text and binary files start with their format marker.
-            let head = &bytes[..bytes.len().min(16)];
-            let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
-            formats.insert(name.clone(), format!("{:?}", String::from_utf8_lossy(first)));
-        }
-        if name == "IDENTITY" {
-            let marked = text(&bytes).lines().nth(1).unwrap().to_owned();
-            formats.insert("marked".to_owned(), marked);
-        }
-    }
-    formats
+/// Returns the marked version of a data directory.
+fn marked(dir: &Path) -> u32 {
+    let identity = fs::read_to_string(dir.join("IDENTITY")).unwrap();
+    identity.lines().find_map(|line| line.strip_prefix("format = ")?.parse().ok()).unwrap()
 }
 
 /// A running node. Killed on drop.
@@ -206,14 +170,11 @@ impl Drop for Node {
 }
 
 #[test]
-fn first_release_data_is_served_and_keeps_its_formats() {
+fn first_release_data_is_served_across_restarts() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let packed = fs::read_to_string(golden()).unwrap();
     unpack(&packed, &dir);
-    let first = formats(&dir);
-    assert!(first.contains_key("log") && first.contains_key("IDENTITY"), "{first:?}");
-    // The formats never change, so the first release can read whatever each round writes.
     for turn in 0..3 {
         let node = Node::start(home.path(), &dir);
         for number in 0..20 {
@@ -234,7 +195,7 @@ fn first_release_data_is_served_and_keeps_its_formats() {
         }
         assert_eq!(node.run(&["get", "o1/b", "-k", "copy"]).trim_end(), "second");
         node.stop();
-        assert_eq!(formats(&dir), first, "file formats changed in round {turn}");
+        assert_eq!(marked(&dir), FLOOR);
     }
 }
 
@@ -250,38 +211,26 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     let has_hint = || text(&node.attempt(&["status"]).stdout).contains("coracle upgrade finalize");
     node.run(&["put", "before", "1"]);
     let status = json(&["upgrade", "status"]);
-    assert!(status["activeVersion"] == 1 && status["canFinalize"] == true, "{status}");
+    assert!(status["activeVersion"] == FLOOR && status["canFinalize"] == true, "{status}");
     // `status` dials the address in the map, which learns the node's new port a moment later.
     let began = Instant::now();
     while !has_hint() {
         assert!(began.elapsed() < TIMEOUT, "{:?}", node.attempt(&["status"]));
         std::thread::sleep(Duration::from_millis(100));
     }
-    let watch = ["watch", "--prefix", "before", "--with-snapshot", "--limit", "2"];
-    let refused = node.attempt(&watch);
-    assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");
-    let switch_off = ["keyspace", "set", "default", "--change-log", "off"];
-    for args in [switch_off, ["keyspace", "create", "unlogged", "--change-log", "off"]] {
-        let refused = node.attempt(&args);
-        assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");
-    }
-    node.run(&["keyspace", "set", "default", "--change-log", "on"]);
 
     let unconfirmed = node.attempt(&["upgrade", "finalize"]);
     assert_eq!(unconfirmed.status.code(), Some(2));
     assert!(text(&unconfirmed.stderr).contains("--yes"));
-    assert!(fs::read_to_string(dir.join("IDENTITY")).unwrap().contains("\nformat = 1\n"));
+    assert_eq!(marked(&dir), FLOOR);
 
     let newest = &status["newestVersion"];
     let finalized = json(&["upgrade", "finalize", "--yes"]);
     assert!(finalized["activeVersion"] == *newest && finalized["changed"] == true, "{finalized}");
     assert_eq!(json(&["upgrade", "finalize"])["changed"], false);
     assert!(!has_hint());
-    node.run(&["put", "before-too", "2"]);
-    assert!(node.run(&watch).contains("before-too"));
-    assert_eq!(json(&switch_off)["changeLog"], "off");
     node.stop();
-    assert_eq!(formats(&dir)["marked"], format!("format = {newest}"));
+    assert_eq!(marked(&dir), NEWEST);
 
     let node = Node::start(home.path(), &dir);
     assert_eq!(node.run(&["get", "key-7"]).trim_end(), "value-7");
@@ -290,17 +239,23 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
 }
 
 #[test]
-fn directories_of_every_release_open_whole_and_take_writes() {
-    for (release, active_version) in RELEASES {
+fn directories_of_every_release_open_whole_and_serve_everything_at_once() {
+    for release in RELEASES {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["data"];
         let node = Node::start(home.path(), &home.path().join("data"));
         node.assert_has(expected, false, release);
-        assert_eq!(node.items(&["upgrade", "status"])[0]["activeVersion"], active_version);
+        assert_eq!(node.items(&["upgrade", "status"])[0]["activeVersion"], FLOOR);
         let entry = &expected["default"]["entries"][0];
         let [key, version] =
             [&entry["key"]["utf8"], &entry["version"]].map(|it| it.as_str().unwrap());
         node.run(&["put", key, "before", "--if-version", version]);
+        assert_eq!(marked(&home.path().join("data")), FLOOR, "{release}");
+        node.run(&["batch", "put floor-a 1", "put floor-b 2"]);
+        let watch = ["watch", "--prefix", "floor-", "--with-snapshot", "--limit", "2"];
+        assert!(node.run(&watch).contains("floor-"), "{release}");
+        node.run(&["subscription", "create", "at-the-floor"]);
+        node.run(&["keyspace", "create", "unlogged-at-the-floor", "--change-log", "off"]);
         node.run(&["upgrade", "finalize", "--yes"]);
         node.run(&["put", key, "after", "--if-value", "before"]);
         node.stop();
@@ -310,7 +265,7 @@ fn directories_of_every_release_open_whole_and_take_writes() {
 #[test]
 fn backups_of_every_release_restore_whole_by_nodes_and_by_the_command() {
     // The first release had no backups.
-    let releases = RELEASES[1..].iter().map(|(release, _)| release);
+    let releases = RELEASES[1..].iter();
     for (release, nodes_read) in releases.flat_map(|it| [(it, false), (it, true)]) {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["backup"];

@@ -392,9 +392,9 @@ proptest! {
 }
 
 #[test]
-fn map_of_the_first_release_is_at_the_first_version() {
+fn map_of_the_first_release_is_at_the_floor() {
     assert_eq!(checked(&map(1)).active_version(), 7);
-    assert_eq!(checked(&v1::ShardMap { active_version: 0, ..map(1) }).active_version(), 1);
+    assert_eq!(checked(&v1::ShardMap { active_version: 0, ..map(1) }).active_version(), 6);
 }
 
 /// Returns a map with four shards in `default` at fra, and two in the ring `us` at iad.

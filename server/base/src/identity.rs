@@ -14,7 +14,8 @@
 //! directory shows an old or repeated count (see `start_history`).
 //!
 //! The `format` of `IDENTITY` is the directory's *marked version*. Every release refuses a format
-//! that it does not know, so raising it keeps older programs off the data.
+//! that it does not know, so raising it keeps older programs off the data. A start raises it to
+//! [`formats::FLOOR`], before the log is replayed.
 
 mod cluster_id;
 mod error;
@@ -226,6 +227,7 @@ impl Identity {
             identity.starts.save(&*identity.locked.fs, dir)?;
         }
         identity.start_count = identity.start_count.max(identity.starts.current.start_count) + 1;
+        identity.marked_version = formats::from_wire(identity.marked_version);
         identity.write()?;
         Ok(OpenedDir::Existing(identity))
     }
@@ -238,6 +240,12 @@ impl Identity {
         }
         let file = IdentityFile::read(fs, dir, formats::NEWEST)?;
         Ok(Some((file.cluster_id, read_release(fs, dir)?)))
+    }
+
+    /// Returns whether the next start raises the directory's mark to the floor. Changes nothing.
+    pub fn is_below_floor(fs: &dyn Fs, dir: &Path) -> bool {
+        IdentityFile::read(fs, dir, formats::NEWEST)
+            .is_ok_and(|file| file.marked_version < formats::FLOOR)
     }
 
     fn read(locked: LockedDir) -> Result<Identity, Error> {
@@ -409,7 +417,7 @@ impl FreshDir {
         node_id: NodeId,
         hash_seed: u64,
     ) -> Result<Identity, Error> {
-        self.adopt_marked(cluster_id, node_id, hash_seed, formats::FIRST)
+        self.adopt_marked(cluster_id, node_id, hash_seed, 1)
     }
 
     /// Assigns an identity and marks the directory with a version, in one write.

@@ -11,17 +11,6 @@ use coracle_proto::formats;
 /// major version.
 const LAST_MINORS: &[u32] = &[];
 
-/// The newest version of [`formats`] that each earlier release knows, oldest first. Append a release
-/// before raising the minor version.
-const KNOWN_VERSIONS: &[(Release, u32)] = &[
-    (Release::FIRST, formats::FIRST),
-    (Release { major: 0, minor: 2, patch: 0 }, formats::CHANGE_LOG),
-    (Release { major: 0, minor: 3, patch: 0 }, formats::FULLER_RECORDS),
-    (Release { major: 0, minor: 4, patch: 0 }, formats::FULLER_RECORDS),
-    (Release { major: 0, minor: 5, patch: 0 }, formats::SHARD_COMMITS),
-    (Release { major: 0, minor: 6, patch: 0 }, formats::ROUNDS),
-];
-
 /// A software version. Not to be confused with the version of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
@@ -67,7 +56,7 @@ impl Release {
     /// Returns the newest version of [`formats`] for a node that claims this release. Claiming an
     /// earlier release lets a test create a cluster that is not finalized.
     pub fn newest_version(self) -> u32 {
-        newest_version(self, Release::CURRENT)
+        if Release::CURRENT.is_later_minor_than(self) { formats::FLOOR } else { formats::NEWEST }
     }
 
     /// Returns the version to install after `self` on the way to `target`, such as `0.2`, or `None`
@@ -87,14 +76,6 @@ const fn number(text: &str) -> u32 {
     match u32::from_str_radix(text, 10) {
         Ok(number) => number,
         Err(_) => panic!("Cargo supplies decimal numbers"),
-    }
-}
-
-fn newest_version(claimed: Release, own: Release) -> u32 {
-    let earlier = KNOWN_VERSIONS.iter().find(|(release, _)| !claimed.is_later_minor_than(*release));
-    match earlier {
-        Some((_, version)) if own.is_later_minor_than(claimed) => *version,
-        _ => formats::NEWEST,
     }
 }
 
@@ -157,13 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_release_knows_only_its_own_formats() {
-        let parse = |text| Release::parse(text).unwrap();
-        let claims = ["0.1.0", "0.2.0", "0.2.7", "0.3.0", "0.4.0", "0.5.0"];
-        let known = claims.map(|claimed| newest_version(parse(claimed), parse("0.4.0")));
-        assert_eq!(known, [1, 3, 3, 4, formats::NEWEST, formats::NEWEST]);
-        assert_eq!(newest_version(parse("0.4.0"), parse("0.5.0")), 4);
-        assert_eq!(parse("0.5.0").newest_version(), 5);
+    fn an_earlier_release_knows_only_the_floor() {
+        assert_eq!(Release::parse("0.6.0").unwrap().newest_version(), formats::FLOOR);
         assert_eq!(Release::CURRENT.newest_version(), formats::NEWEST);
     }
 

@@ -589,7 +589,7 @@ mod tests {
 
     #[test]
     fn new_cluster_starts_at_the_newest_version_that_all_nodes_know() {
-        for (known, expected) in [([2, 2, 2], 2), ([3, 2, 3], 2), ([2, 0, 2], 1)] {
+        for (known, expected) in [([7, 7, 7], 7), ([7, 6, 7], 6)] {
             let node = |newest_version| peer::KnownNode { newest_version, ..Default::default() };
             let nodes = known.map(node).to_vec();
             let map = first_map(nodes, &InitOptions::default(), ("c".to_owned(), 7));

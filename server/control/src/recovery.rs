@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::{self, NodeState};
-use coracle_proto::{formats, layout, peer, rings};
+use coracle_proto::{layout, peer, rings};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Condition, Operation};
@@ -250,17 +250,13 @@ impl Plan {
 
     fn record_lost_writes(&self, map: &mut v1::ShardMap, ring: u64) {
         let (kept_upto, lost_before) = (self.proto.kept_upto, self.lost_before());
-        // Older releases ignore `lost_before`. It describes one loss, so no reader passes an
-        // earlier one.
-        let mut readable_from = lost_before;
-        if formats::from_wire(map.active_version) >= formats::FULLER_RECORDS {
-            (_, readable_from) = rings::losses(map, ring);
-            if ring == rings::DEFAULT {
-                let losses = map.losses.get_or_insert_default();
-                (losses.kept_upto, losses.lost_before) = (kept_upto, lost_before);
-            } else if let Some(entry) = map.rings.iter_mut().find(|it| it.id == ring) {
-                (entry.kept_upto, entry.lost_before) = (kept_upto, lost_before);
-            }
+        // `lost_before` describes one loss, so no reader passes an earlier one.
+        let (_, readable_from) = rings::losses(map, ring);
+        if ring == rings::DEFAULT {
+            let losses = map.losses.get_or_insert_default();
+            (losses.kept_upto, losses.lost_before) = (kept_upto, lost_before);
+        } else if let Some(entry) = map.rings.iter_mut().find(|it| it.id == ring) {
+            (entry.kept_upto, entry.lost_before) = (kept_upto, lost_before);
         }
         for keyspace in live_keyspaces(map).filter(|it| it.ring == ring) {
             keyspace.readable_from = keyspace.readable_from.max(readable_from);
@@ -321,8 +317,9 @@ fn lead(plan: &v1::RecoveryPlan) -> u64 {
 /// Returns the highest id that a shard or a ring is known to have had.
 fn last_shard(map: &v1::ShardMap) -> u64 {
     let listed = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0);
-    // Nodes of earlier releases must derive the same ids.
-    if formats::from_wire(map.active_version) < formats::RINGS {
+    // A recovery that began before version 6 must derive the same ids after an upgrade. So this
+    // reads the version that its plan has stored, without the floor.
+    if map.active_version < 6 {
         return listed;
     }
     // A removed ring has used further ids, and so may a meta group that was rebuilt before.
@@ -505,22 +502,21 @@ mod tests {
     }
 
     #[test]
-    fn losses_hide_pending_changes_only_below_version_4_or_from_an_earlier_recovery() {
+    fn losses_hide_pending_changes_only_from_an_earlier_recovery() {
         let lost_before = HybridTime::at_ms(6_000).0;
-        let record = |active_version, losses, shards: &[u64]| {
+        let record = |losses, shards: &[u64]| {
             let keyspaces = vec![v1::Keyspace { id: 1, ..Default::default() }];
-            let mut map = v1::ShardMap { active_version, losses, keyspaces, ..map(9) };
+            let mut map = v1::ShardMap { losses, keyspaces, ..map(9) };
             let mut plan = plan(&[0, 1]).unwrap();
             plan.groups.retain(|group| shards.contains(&group.survivor.shard));
             plan.record_losses(&mut map);
             let v1::Losses { nodes, lost_before, kept_upto } = map.losses.unwrap();
             (nodes, kept_upto, lost_before, map.keyspaces[0].readable_from)
         };
-        assert_eq!(record(4, None, &[0, 1]), (vec![2, 3], 40, lost_before, 0));
-        assert_eq!(record(3, None, &[0, 1]), (vec![2, 3], 0, 0, lost_before));
-        assert_eq!(record(4, None, &[0]), (vec![2, 3], 0, 0, 0));
+        assert_eq!(record(None, &[0, 1]), (vec![2, 3], 40, lost_before, 0));
+        assert_eq!(record(None, &[0]), (vec![2, 3], 0, 0, 0));
         let earlier = v1::Losses { nodes: vec![3, 7], lost_before: 20, kept_upto: 10 };
-        assert_eq!(record(4, Some(earlier), &[1]), (vec![2, 3, 7], 40, lost_before, 20));
+        assert_eq!(record(Some(earlier), &[1]), (vec![2, 3, 7], 40, lost_before, 20));
     }
 
     #[test]
@@ -567,7 +563,7 @@ mod tests {
     /// Adds the ring `us`, whose only shard is on nodes 6 to 8 in `iad`. Node 9 is there too, and
     /// the others are in `fra`.
     fn two_rings() -> v1::ShardMap {
-        let mut map = v1::ShardMap { active_version: formats::RINGS, ..map(9) };
+        let mut map = v1::ShardMap { active_version: coracle_proto::formats::FLOOR, ..map(9) };
         let state = NodeState::Active.into();
         map.nodes.extend((6..=9).map(|id| v1::Node { id, state, ..Default::default() }));
         for node in &mut map.nodes {

@@ -97,7 +97,7 @@ impl DataDir {
             .as_ref()
             .map(|node_identity| node_identity.starts().clone())
             .unwrap_or_default();
-        let marked_version = identity.as_ref().map_or(formats::FIRST, Identity::marked_version);
+        let marked_version = identity.as_ref().map_or(0, Identity::marked_version);
         let mut data_dir = Self {
             fs,
             dir: dir.to_owned(),

@@ -12,7 +12,7 @@ use super::context::NodeContext;
 impl NodeContext {
     /// Acts whenever the active version rises, until the node stops.
     pub(super) async fn follow_active_version(&self, host: &Host) {
-        let (mut changes, mut enforced) = (self.map.watch(), formats::FIRST);
+        let (mut changes, mut enforced) = (self.map.watch(), formats::FLOOR);
         loop {
             let active = self.map.current().map_or(enforced, |map| map.active_version());
             if active > enforced {

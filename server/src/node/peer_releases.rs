@@ -27,9 +27,10 @@ const ROUNDS: usize = 2;
 const ADDRESSES_MAX: usize = 256;
 
 impl Node {
-    /// Fails if another node runs a version that is two or more minor versions away. A removed node
-    /// prevents no start, and an outdated one only a first start or an upgrade. Call it before
-    /// [`Node::start`], which checks the data directory's version.
+    /// Fails if another node runs a version that is two or more minor versions away, or an earlier
+    /// one whose upgrade is not finalized. A removed node prevents no start, and an outdated one
+    /// only a first start or an upgrade. Call it before [`Node::start`], which checks the data
+    /// directory's version.
     pub async fn check_peer_releases(parts: &NodeParts) -> Result<(), String> {
         let (fs, dir) = (&*parts.fs, &parts.config.node.data_dir);
         // The start reports an unreadable directory.
@@ -42,6 +43,7 @@ impl Node {
             clusters: last_use.iter().map(|(cluster, _)| cluster.as_str().to_owned()).collect(),
             nodes: peek_map(fs, dir).map(|map| map.nodes).unwrap_or_default(),
         };
+        let is_below_floor = Identity::is_below_floor(fs, dir);
         let seeds = parts.config.cluster.join.iter().map(ToString::to_string);
         let recorded = peers.iter().map(|(_, peer)| peer.peer_address.clone());
         let mut pending: BTreeSet<String> = seeds.chain(recorded).collect();
@@ -60,7 +62,7 @@ impl Node {
                 start.clusters = answers.iter().flatten().map(|it| it.cluster_id.clone()).collect();
             }
             for answer in answers.iter().flatten().filter(|it| start.heeds(it)) {
-                check(&answer.node, start.own)?;
+                check(&answer.node, start.own, is_below_floor)?;
                 let known = answer.known.iter().map(|known| known.peer_address.clone());
                 pending.extend(known.filter(|address| !asked.contains(address)));
             }
@@ -125,19 +127,26 @@ impl Start {
     }
 }
 
-fn check(other: &KnownNode, own: Release) -> Result<(), String> {
+/// `is_below_floor` says that this start would activate formats that nobody has finalized.
+fn check(other: &KnownNode, own: Release, is_below_floor: bool) -> Result<(), String> {
     let Some(release) = Release::of_sender(&other.version) else { return Ok(()) };
-    let Some(step) = release.step_towards(own) else { return Ok(()) };
     let address = other.peer_address.escape_debug();
     let node = match other.node {
         0 => format!("the node at {address}"),
         id => format!("n{id} at {address}"),
     };
-    Err(format!(
-        "{node} runs version {release} and this program is {own}, but nodes may be only one minor \
-         version apart. Install {step} first, on every node; or stop all nodes, and start them with \
-         the newer version"
-    ))
+    match release.step_towards(own) {
+        Some(step) => Err(format!(
+            "{node} runs version {release} and this program is {own}, but nodes may be only one \
+             minor version apart. Install {step} first, on every node; or stop all nodes, and \
+             start them with the newer version"
+        )),
+        None if is_below_floor && own.is_later_minor_than(release) => Err(format!(
+            "{node} runs version {release}, and this node's data directory is not finalized for \
+             it. Run `coracle upgrade finalize` on {release} first, or stop all nodes"
+        )),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -172,6 +181,16 @@ mod tests {
         heeded.retain(|node| upgrade.heeds(&answer("c", *node, "0.3.0")));
         assert_eq!(heeded, [1, 5, 6], "n6 joined after the map was stored");
         assert!(!upgrade.heeds(&answer("d", 1, "0.3.0")));
+    }
+
+    #[test]
+    fn a_directory_below_the_floor_waits_until_no_earlier_release_runs() {
+        let own = Release::parse("0.7.0").unwrap();
+        let beside = |version, is_below| check(&answer("c", 1, version).node, own, is_below);
+        let refused = beside("0.6.0", true).unwrap_err();
+        assert!(refused.contains("`coracle upgrade finalize` on 0.6.0 first"), "{refused}");
+        assert!(beside("0.5.0", true).unwrap_err().contains("Install 0.6 first"));
+        assert_eq!((beside("0.6.0", false), beside("0.7.0", true)), (Ok(()), Ok(())));
     }
 
     #[test]

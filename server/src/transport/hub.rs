@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use coracle_proto::formats;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage, Hello, KnownNode, Memory, NodeFacts, Start};
 use coracle_raft::lease::Timing;
@@ -88,7 +87,7 @@ pub trait PeerEvents: Send + Sync + 'static {
 
     /// Returns the version of formats that another node's program must know to connect.
     fn required_version(&self) -> u32 {
-        formats::FIRST
+        0
     }
 
     /// Returns whether this node runs on an unverified copy of a data directory. Peers treat it as
@@ -430,7 +429,7 @@ impl Hub {
 /// Refuses a sender whose program does not know the `required` version of formats. Both ends log
 /// the error, so it takes neither's view.
 fn check_version(hello: &Hello, required: u32) -> Result<(), LinkError> {
-    let newest = formats::from_wire(hello.from.as_ref().map_or(0, |from| from.newest_version));
+    let newest = hello.from.as_ref().map_or(0, |from| from.newest_version);
     if newest >= required {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_proto::formats::{CHANGE_LOG, NEWEST};
+use coracle_proto::formats::{FLOOR, NEWEST};
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
@@ -106,17 +106,17 @@ fn crash_while_marking_leaves_a_directory_that_opens_and_loses_no_confirmed_mark
     for loss in [Loss::All, Loss::Subset, Loss::Nothing] {
         for op in 1.. {
             let fs = FaultyFs::new(op);
-            let mut identity = start(&fs, "0.2.0").unwrap();
+            let mut identity = start(&fs, "0.7.0").unwrap();
             identity.record_start(7, 100).unwrap();
             fs.crash_at(fs.ops() + op);
-            let is_confirmed = identity.mark_version(CHANGE_LOG).is_ok();
-            assert_eq!(identity.marked_version() == CHANGE_LOG, is_confirmed, "{op}, {loss:?}");
+            let is_confirmed = identity.mark_version(NEWEST).is_ok();
+            assert_eq!(identity.marked_version() == NEWEST, is_confirmed, "{op}, {loss:?}");
             let (has_crashed, fs) = (fs.crashed(), fs.crash(loss));
-            let mut identity = start(&fs, "0.2.0").unwrap();
-            assert!(identity.marked_version() == CHANGE_LOG || !is_confirmed, "{op}, {loss:?}");
-            identity.mark_version(CHANGE_LOG).unwrap();
+            let mut identity = start(&fs, "0.7.0").unwrap();
+            assert!(identity.marked_version() == NEWEST || !is_confirmed, "{op}, {loss:?}");
+            identity.mark_version(NEWEST).unwrap();
             let before = files(&fs);
-            assert!(matches!(start(&fs, "0.1.0"), Err(Error::Format { newest: 1, .. })));
+            assert!(matches!(start(&fs, "0.6.0"), Err(Error::Format { newest: FLOOR, .. })));
             assert_eq!(files(&fs), before, "a refused start changes nothing");
             if !has_crashed {
                 assert!(op > 10, "only {op} operations");
@@ -124,6 +124,16 @@ fn crash_while_marking_leaves_a_directory_that_opens_and_loses_no_confirmed_mark
             }
         }
     }
+}
+
+#[test]
+fn a_start_raises_an_old_mark_to_the_floor() {
+    let (fs, dir) = (FaultyFs::new(1), Path::new("/data"));
+    assert!(!Identity::is_below_floor(&fs, dir), "a new node has no mark");
+    start(&fs, "0.1.0").unwrap();
+    assert!(Identity::is_below_floor(&fs, dir));
+    assert_eq!(start(&fs, "0.7.0").unwrap().marked_version(), FLOOR);
+    assert!(!Identity::is_below_floor(&fs.crash(Loss::All), dir));
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Tests the cluster's active version: where it starts, what prevents raising it, and which
-//! programs are refused afterwards. A node that claims release 0.1.0 knows only the first version.
+//! programs are refused afterwards. A node that claims release 0.6.0 knows only the floor.
 
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::formats::{FIRST, NEWEST, QUEUE_CALLS};
+use coracle_proto::formats::{FLOOR, NEWEST};
 use coracle_proto::queue::Receipt;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
@@ -15,7 +15,6 @@ use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::queue_service_client::QueueServiceClient;
 use coracle_server::node::Node;
-use coracle_server_base::release::Release;
 use coracle_storage_env::Fs;
 use coracle_storage_env::fs::read_file;
 use coracle_storage_env::testing::eventually;
@@ -25,15 +24,8 @@ use crate::backup_harness::until;
 use crate::node_pods::Pods;
 
 const LONG: Duration = Duration::from_secs(30);
-const OLD: (&str, &str) = ("test.version", "0.1.0");
-const NEW: (&str, &str) = ("test.version", "0.2.0");
-/// The last release without the calls of queues.
-const BEFORE_QUEUE_CALLS: (&str, &str) = ("test.version", "0.5.0");
-
-/// Returns the newest version that a node of the release [`NEW`] knows.
-fn newest() -> u32 {
-    Release::parse(NEW.1).unwrap().newest_version()
-}
+const OLD: (&str, &str) = ("test.version", "0.6.0");
+const NEW: (&str, &str) = ("test.version", "0.7.0");
 
 async fn admin(pods: &Pods) -> AdminServiceClient<Channel> {
     AdminServiceClient::connect(pods.url(0)).await.unwrap()
@@ -140,25 +132,23 @@ async fn stop_all(pods: &Pods, nodes: &[Node]) {
 async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
     let pods = Pods::new(1);
     let mut nodes = cluster(&pods, &[NEW, NEW, OLD]).await;
-    expect_active(&nodes[0], FIRST).await;
+    expect_active(&nodes[0], FLOOR).await;
     pods.write(0).await;
-    let refused = watch(&pods).await.unwrap_err();
-    assert!(refused.message.contains("coracle upgrade finalize"), "{refused}");
-    expect_refusal(&pods, "n3 runs a program that knows versions up to 1: upgrade it").await;
+    assert!(watch(&pods).await.unwrap() > 0);
+    expect_refusal(&pods, "n3 runs a program that knows versions up to 6: upgrade it").await;
     pods.stop(2, &nodes[2]).await;
     expect_refusal(&pods, "coracle node gone n3").await;
-    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [FIRST; 3], "a refusal changes nothing");
+    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [FLOOR; 3], "a refusal changes nothing");
 
     // Until then, a node can go back and forth.
     for release in [NEW, OLD] {
         pods.stop(2, &pods.start(2, release).await.unwrap()).await;
     }
     nodes[2] = pods.start(2, NEW).await.unwrap();
-    assert!(nodes.iter().all(|node| change_logs(node) == 0));
-    finalize_until(&pods, |result| *result == Ok(newest())).await;
-    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [newest(); 3]);
+    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
+    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [NEWEST; 3]);
     for node in &nodes {
-        expect_active(node, newest()).await;
+        expect_active(node, NEWEST).await;
         until("only the data shard has a change log", || (change_logs(node) == 1).then_some(()))
             .await;
     }
@@ -169,7 +159,7 @@ async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
     let refused = pods.start(2, OLD).await.err().unwrap();
     assert!(refused.contains("start the newer release"), "{refused}");
     let again = admin(&pods).await.finalize_upgrade(v1::FinalizeUpgradeRequest::default()).await;
-    assert_eq!(again.unwrap().into_inner().active_version, newest(), "even with a silent node");
+    assert_eq!(again.unwrap().into_inner().active_version, NEWEST, "even with a silent node");
     pods.write(0).await;
     stop_all(&pods, &nodes[..2]).await;
 }
@@ -183,14 +173,14 @@ async fn failed_mark_leaves_the_version_and_finalizing_can_be_repeated() {
     until("the node serves", || nodes[2].map()).await;
     pods.volumes[2].fail_writes_as_full(u64::MAX);
     expect_refusal(&pods, "finalizing is incomplete").await;
-    assert_eq!([0, 2].map(|pod| marked(&pods, pod)), [newest(), FIRST]);
-    assert_eq!(nodes[0].map().unwrap().active_version(), FIRST);
+    assert_eq!([0, 2].map(|pod| marked(&pods, pod)), [NEWEST, FLOOR]);
+    assert_eq!(nodes[0].map().unwrap().active_version(), FLOOR);
 
     pods.volumes[2].fail_writes_as_full(0);
     pods.stop(0, &nodes[0]).await;
     nodes[0] = pods.start(0, NEW).await.unwrap();
-    finalize_until(&pods, |result| *result == Ok(newest())).await;
-    assert_eq!(marked(&pods, 2), newest());
+    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
+    assert_eq!(marked(&pods, 2), NEWEST);
     stop_all(&pods, &nodes).await;
 }
 
@@ -198,14 +188,14 @@ async fn failed_mark_leaves_the_version_and_finalizing_can_be_repeated() {
 async fn new_cluster_starts_at_the_newest_version_and_admits_only_nodes_that_know_it() {
     let pods = Pods::new(1);
     let mut nodes = cluster(&pods, &[NEW, NEW]).await;
-    expect_active(&nodes[0], newest()).await;
-    assert_eq!([0, 1].map(|pod| marked(&pods, pod)), [newest(); 2]);
+    expect_active(&nodes[0], NEWEST).await;
+    assert_eq!([0, 1].map(|pod| marked(&pods, pod)), [NEWEST; 2]);
 
     // The old node starts first, so it has had its chance once the new one has joined.
     let old = pods.start(3, OLD).await.unwrap();
     nodes.push(pods.start(2, NEW).await.unwrap());
-    expect_active(&nodes[2], newest()).await;
-    assert_eq!(marked(&pods, 2), newest());
+    expect_active(&nodes[2], NEWEST).await;
+    assert_eq!(marked(&pods, 2), NEWEST);
     assert_eq!(nodes[2].map().unwrap().nodes().count(), 3);
     assert!(!pods.volumes[3].exists(Path::new("/data/IDENTITY")));
     pods.stop(3, &old).await;
@@ -213,12 +203,10 @@ async fn new_cluster_starts_at_the_newest_version_and_admits_only_nodes_that_kno
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn until_finalizing_a_queue_serves_only_pushes() {
+async fn a_queue_serves_all_calls_before_finalizing() {
     let pods = Pods::new(1);
-    let mut nodes = cluster(&pods, &[BEFORE_QUEUE_CALLS]).await;
-    expect_active(&nodes[0], QUEUE_CALLS - 1).await;
-    pods.stop(0, &nodes[0]).await;
-    nodes[0] = pods.start(0, ("test.version", env!("CARGO_PKG_VERSION"))).await.unwrap();
+    let nodes = cluster(&pods, &[OLD]).await;
+    expect_active(&nodes[0], FLOOR).await;
     pods.write(0).await;
     let kind = Some(v1::entity_rule::Kind::Delimiter(b'/'.into()));
     let (name, entity_rule) = (QUEUES.to_owned(), Some(v1::EntityRule { kind }));
@@ -235,14 +223,6 @@ async fn until_finalizing_a_queue_serves_only_pushes() {
     let mut kv = KvServiceClient::connect(pods.url(0)).await.unwrap();
     kv.put(v1::PutRequest { keyspace, key, ..Default::default() }).await.unwrap();
     service.push(push).await.unwrap();
-    for fault in queue_faults(&pods).await {
-        let fault = fault.expect("the call is refused");
-        assert_eq!(fault.reason, Reason::Unsupported, "{fault}");
-        assert!(fault.message.contains("coracle upgrade finalize"), "{fault}");
-    }
-
-    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
-    expect_active(&nodes[0], NEWEST).await;
     let take = v1::TakeRequest {
         queue: "jobs".into(),
         wait_ms: 10_000,

@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn the_map_shows_its_active_version() {
-        for (active_version, shown) in [(0, 1), (2, 2)] {
+        for (active_version, shown) in [(0, 6), (7, 7)] {
             let converted = map(&v1::ShardMap { active_version, ..Default::default() });
             assert_eq!(converted["activeVersion"], shown);
         }

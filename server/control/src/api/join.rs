@@ -73,7 +73,7 @@ impl Api<'_> {
                     cluster_id: records.map.cluster_id.clone(),
                     node: entry.expect("just found or added").id,
                     hash_seed: records.map.hash_seed,
-                    active_version: records.map.active_version,
+                    active_version: formats::from_wire(records.map.active_version),
                 };
                 encode(&adopt)
             }

@@ -93,3 +93,14 @@ async fn a_size_is_accepted_before_the_first_poll_of_a_term() {
     let request = Kind::Elastic(peer::Elastic { kind, ..Default::default() });
     assert_eq!(controller.plane.handle_command(request).await.error, "");
 }
+
+#[tokio::test]
+async fn an_old_map_is_raised_to_the_floor_once() {
+    let old = v1::ShardMap { active_version: 0, ..first_map() };
+    let (controller, _) = start_with(old.clone(), Arc::new(Slotted)).await;
+    for _ in 0..2 {
+        controller.record_floor(&old).await;
+        let map = controller.records.load().await.unwrap().map;
+        assert_eq!((map.active_version, map.epoch), (coracle_proto::formats::FLOOR, old.epoch + 1));
+    }
+}
