@@ -16,7 +16,7 @@ use coracle_proto::feed_keys::{
     parse_subscription_key, subscription_key,
 };
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
-use coracle_proto::{formats, limits, rings, v1};
+use coracle_proto::{limits, rings, v1};
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
@@ -477,8 +477,6 @@ impl Subscription {
     /// is in the subscription's ring.
     async fn subscribable_id(&self, keyspace: &str) -> Result<u32, Error> {
         let (map, wire) = self.client.admin().diagnosis().map_with_wire().await?;
-        formats::require(wire.active_version, formats::CHANGE_LOG, "a subscription")
-            .map_err(|fault| Error::from_fault(fault, 0, false))?;
         let Some(info) = map.keyspaces.into_iter().find(|info| info.name == keyspace) else {
             return Err(Error::unsent(ErrorKind::NotFound, format!("no keyspace {keyspace:?}")));
         };

@@ -416,7 +416,7 @@ impl FakeCluster {
         self.state.lock().faults.script(node, acts);
     }
 
-    /// Sets the cluster's active version. Clients then refuse transactions that need a higher one.
+    /// Sets the cluster's active version. At the previous release's, the upgrade is not finalized.
     pub fn set_active_version(&self, version: u32) {
         self.change(|model| {
             model.change_map(|map| (map.epoch, map.active_version) = (map.epoch + 1, version));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::limits::{self, LimitError};
 use crate::reason::{Fault, Reason, metadata};
 use crate::ring::Arc;
-use crate::{entity, feed_keys, formats, v1};
+use crate::{entity, feed_keys, v1};
 
 /// Maximum total of keys and values in a response of a watch, as in a page of a scan. The response
 /// ends there; a single larger change gets its own.
@@ -65,13 +65,13 @@ pub fn log_off(keyspace: &str) -> Fault {
     Fault::new(Reason::Unsupported, message).with(metadata::KEYSPACE, keyspace)
 }
 
-/// Checks that a keyspace may have its change log off at an active version.
-pub fn check_log_off(keyspace: &str, active_version: u32) -> Result<(), Fault> {
+/// Checks that a keyspace may have its change log off.
+pub fn check_log_off(keyspace: &str) -> Result<(), Fault> {
     if [feed_keys::QUEUES, feed_keys::SUBSCRIPTIONS].contains(&keyspace) {
         let message = format!("{keyspace} need the change log of their keyspace: leave it on");
         return Err(Fault::invalid("change_log_off", message));
     }
-    formats::require(active_version, formats::CHANGE_LOG, "switching a change log off")
+    Ok(())
 }
 
 fn check_arcs(arcs: &[v1::ArcVersion]) -> Result<(), Fault> {

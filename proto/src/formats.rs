@@ -12,27 +12,8 @@ use crate::reason::{Fault, Reason};
 
 /// The newest version of the previous release, which needs no finalizing.
 pub const FLOOR: u32 = 6;
-/// The formats of the first release.
-pub const FIRST: u32 = 1;
-/// Adds the log entry of an increment that keeps or sets a TTL.
-pub const COUNTER_TTL: u32 = 2;
-/// Adds the change log: store format 2, and the log entries that start it and that hold history.
-pub const CHANGE_LOG: u32 = 3;
-/// Adds fields to the cluster's records that release 0.2.0 would ignore or drop, and batches
-/// over several entities.
-pub const FULLER_RECORDS: u32 = 4;
-/// Adds the commit that writes several entities of a shard in one log entry, and its result.
-pub const SHARD_COMMITS: u32 = 5;
-/// Adds the steps, locks and records with which batches on busy entities share a round.
-pub const ROUNDS: u32 = 6;
 /// Adds the write with a note, and its result, with which a queue's leader hands out tasks.
 pub const QUEUE_CALLS: u32 = 6;
-/// Adds the log entry with which a restore imports records, and loads on the nodes.
-pub const RESTORE_IMPORTS: u32 = 6;
-/// Adds deltas of up to 1 GiB, whose parts any node may write.
-pub const DELTA_PARTS: u32 = 6;
-/// Adds rings other than `default`, and the descriptor that names one.
-pub const RINGS: u32 = 6;
 /// Adds the writes that share a shard's results among clients, the release of a task, and two holds.
 /// Refuses what clients of 0.6.0 cannot say that they mean: an open delete-range, and a new keyspace
 /// without a ring.

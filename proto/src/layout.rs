@@ -190,15 +190,6 @@ pub fn check_nodes(layout: &[RegionReplicas], nodes: &[v1::Node]) -> Result<(), 
     Ok(())
 }
 
-/// Checks that the map can hold a node's `region`. Nodes before version 4 would drop it.
-pub fn check_region(map: &v1::ShardMap, region: &str) -> Result<(), String> {
-    if region.is_empty() {
-        return Ok(());
-    }
-    let (active, needed) = (map.active_version, crate::formats::FULLER_RECORDS);
-    crate::formats::require(active, needed, "a node's region").map_err(|fault| fault.message)
-}
-
 fn has_left(node: &v1::Node) -> bool {
     matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
 }
@@ -319,7 +310,6 @@ mod tests {
         v1::ShardMap {
             nodes: "aabbcc".chars().zip(1_u64..).map(node).collect(),
             shards: vec![v1::Shard { id: 1, replicas: replicas.collect(), ..Default::default() }],
-            active_version: crate::formats::FULLER_RECORDS,
             ..Default::default()
         }
     }
@@ -359,15 +349,6 @@ mod tests {
             let error = layout.and_then(|layout| check_nodes(&layout, &nodes)).unwrap_err();
             assert!(error.contains(why), "{regions}: {error}");
         }
-    }
-
-    #[test]
-    fn a_region_needs_version_4() {
-        let mut map = map_with(&[]);
-        assert_eq!(check_region(&map, "a"), Ok(()));
-        map.active_version = 3;
-        assert!(check_region(&map, "a").unwrap_err().contains("upgrade finalize"));
-        assert_eq!(check_region(&map, ""), Ok(()));
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub enum Condition {
     IfVersion(u64),
     /// The key exists with exactly this value.
     IfValue(Bytes),
-    /// The key exists. It must not be proposed below the active version `formats::FULLER_RECORDS`.
+    /// The key exists.
     IfPresent,
 }
 
@@ -126,8 +126,7 @@ pub enum Change {
         /// May be negative.
         by: i64,
     },
-    /// Like `Increment`, but a live key keeps its expiry. The first release cannot decode it, so it
-    /// must not be proposed below the active version `formats::COUNTER_TTL`.
+    /// Like `Increment`, but a live key keeps its expiry.
     IncrementKeepTtl {
         /// May be negative.
         by: i64,
@@ -141,9 +140,7 @@ pub enum Change {
     DeleteRange(DeleteRange),
     /// Changes nothing, and fails like a condition. Valid only in a [`Step`].
     CheckRange(RangeCheck),
-    /// Writes the live value again with a new expiry; without one, fails like a condition. This
-    /// change and the following must not be proposed below the active version
-    /// `formats::FULLER_RECORDS`.
+    /// Writes the live value again with a new expiry; without one, fails like a condition.
     Touch {
         /// Time to live from the write's version; 0 means no expiry.
         ttl_ms: u64,
@@ -171,7 +168,7 @@ pub enum Change {
     Get,
     /// Changes nothing. As the last operation of a write, it becomes the result if the write is
     /// applied. If a condition fails, no result is stored, so the leader may try other operations
-    /// under the same id. It must not be proposed below the active version `formats::QUEUE_CALLS`.
+    /// under the same id.
     Note(Bytes),
 }
 
@@ -250,8 +247,7 @@ pub enum Command {
     Absorb(AbsorbShard),
     /// Ends a completed or cancelled merge.
     EndMerge(EndMerge),
-    /// Starts the change log at the group clock, unless it runs. Like `Holds`, it must not be
-    /// proposed below the active version `formats::CHANGE_LOG`.
+    /// Starts the change log at the group clock, unless it runs.
     StartLog,
     /// Replaces all holds. Does not advance the group clock.
     Holds {
@@ -260,8 +256,7 @@ pub enum Command {
         /// One per keyspace.
         holds: Vec<Hold>,
     },
-    /// Makes the empty group of a standby accept imports, and lowers its GC thresholds for them. Like
-    /// the next two, it must not be proposed below the active version `formats::FULLER_RECORDS`.
+    /// Makes the empty group of a standby accept imports, and lowers its GC thresholds for them.
     BeginImports,
     /// Writes records with given versions, and raises the group clock to the highest. That of a
     /// restore needs no `BeginImports`.
@@ -307,7 +302,7 @@ pub(crate) fn request_count(encoded: &[u8]) -> usize {
 impl TimestampedCommand {
     /// Encodes the entry's payload, in the oldest format that can hold it.
     pub fn encode(&self) -> Bytes {
-        self.encode_at(formats::FIRST)
+        self.encode_at(formats::FLOOR)
     }
 
     /// Encodes the entry's payload, so that apply follows the rules of an active version.

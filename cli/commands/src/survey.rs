@@ -256,8 +256,6 @@ mod tests {
         assert_eq!(heard().await, [1, 2, 3]);
         cluster.stop(NodeId(3));
         assert_eq!(heard().await, [1, 2]);
-        cluster.set_active_version(5);
-        assert!(heard().await.is_empty(), "an older node speaks only for itself");
     }
 
     #[tokio::test]

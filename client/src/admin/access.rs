@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use coracle_proto::credentials::Sha256;
 use coracle_proto::credentials::token_id;
+use coracle_proto::v1;
 use coracle_proto::v1::change_policy_request::Change;
-use coracle_proto::{formats, v1};
 
 pub use policy::{
     ALL_KEYSPACES, AuditRule, Explanation, Grant, Issuer, Limit, Mode, Policy, PolicyChanged,
@@ -95,13 +95,6 @@ impl Access {
 
     /// Adds an issuer, or replaces the one with its name.
     pub async fn set_issuer(&self, issuer: &Issuer) -> Result<PolicyChanged, Error> {
-        // A controller of release 0.2.0 would drop these settings, and report success.
-        if !issuer.audience_claim.is_empty() || !issuer.jwks_url.is_empty() {
-            let (_, map) = self.admin.diagnosis().map_with_wire().await?;
-            let what = "an issuer with --audience-claim or --jwks-url";
-            formats::require(map.active_version, formats::FULLER_RECORDS, what)
-                .map_err(|fault| Error::from_fault(fault, 0, false))?;
-        }
         self.change(Change::SetIssuer(issuer.to_wire())).await
     }
 

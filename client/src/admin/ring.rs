@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::shard_map::{Ring, SYSTEM_KEYSPACE, ShardMap};
-use coracle_proto::{formats, limits, rings, v1};
+use coracle_proto::{limits, rings, v1};
 use tokio::time::Instant;
 
 use super::{Admin, Effect, KeyspaceState, invalid_map};
@@ -172,7 +172,6 @@ impl Admin {
         validate_only: bool,
     ) -> Result<RingChange, Error> {
         limits::check_shards(shards)?;
-        self.require_rings().await?;
         let request = request(ring, v1::RingAction::Create, layout, validate_only);
         let change = self.change_ring(v1::SetRingRequest { shards, ..request }).await?;
         let is_known = |table: &RouteTable| validate_only || has_ring(table, ring);
@@ -186,7 +185,6 @@ impl Admin {
 
     /// Removes a ring that has no keyspaces and no backups. With `validate_only`, only checks that.
     pub async fn remove_ring(&self, ring: &str, validate_only: bool) -> Result<(), Error> {
-        self.require_rings().await?;
         let request = request(ring, v1::RingAction::Remove, &Layout::default(), validate_only);
         self.change_ring(request).await.map(drop)
     }
@@ -218,14 +216,6 @@ impl Admin {
     pub(super) async fn state_of(&self, keyspace: v1::Keyspace) -> Result<KeyspaceState, Error> {
         let table = self.table_for(std::slice::from_ref(&keyspace)).await;
         KeyspaceState::from_wire(&keyspace, &table)
-    }
-
-    /// Fails unless all nodes know rings. An older one would take any action for `set_ring`.
-    async fn require_rings(&self) -> Result<(), Error> {
-        let (_, map) = self.diagnosis().map_with_wire().await?;
-        let active = formats::from_wire(map.active_version);
-        let required = formats::require(active, formats::RINGS, "a further ring");
-        required.map_err(|fault| Error::from_fault(fault, 0, false))
     }
 
     async fn change_ring(&self, request: v1::SetRingRequest) -> Result<RingChange, Error> {

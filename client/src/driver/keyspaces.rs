@@ -1,9 +1,9 @@
 //! Finds a call's keyspace in the shard map, and waits for a map that has it.
 
 use coracle_proto::entity::EntityRule;
+use coracle_proto::feed_keys;
 use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
-use coracle_proto::{feed_keys, formats};
 use tokio::time::Instant;
 
 use super::Driver;
@@ -72,35 +72,6 @@ impl Driver {
         deadline: Instant,
     ) -> Result<u32, Error> {
         Ok(self.any_route(keyspace, deadline).await?.map.active_version())
-    }
-
-    /// Refuses `what` unless all nodes know `Commit` and `unchanged_since`. An older node would
-    /// ignore the latter.
-    pub(crate) async fn require_transactions(
-        &self,
-        what: &str,
-        keyspace: &str,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        self.require_version(formats::FULLER_RECORDS, what, keyspace, deadline).await
-    }
-
-    /// Refuses `what` below the active version `needed`. Fetches a map before it refuses: the
-    /// cached one may predate the upgrade.
-    pub(crate) async fn require_version(
-        &self,
-        needed: u32,
-        what: &str,
-        keyspace: &str,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let mut active = self.active_version(keyspace, deadline).await?;
-        if active < needed {
-            Box::pin(self.refresh_map(deadline)).await;
-            active = self.active_version(keyspace, deadline).await?;
-        }
-        let required = formats::require(active, needed, what);
-        required.map_err(|fault| Error::from_fault(fault, 0, false))
     }
 
     /// Fetches a map for a call that the cached one would refuse. A failure leaves the cached one.

@@ -13,7 +13,7 @@ use coracle_proto::v1::commit_item::Kind as ItemKind;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{formats, limits, queue, v1};
+use coracle_proto::{limits, queue, v1};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
@@ -32,9 +32,6 @@ const PAUSE_FIRST: Duration = Duration::from_millis(10);
 
 /// That pause doubles up to this, which is about one election.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// What needs the active version [`formats::SHARD_COMMITS`], for the error.
-const ONE_SHARD: &str = "a batch for one shard";
 
 /// Builder of an atomic batch. Awaiting it yields [`BatchOutcome`].
 ///
@@ -170,7 +167,7 @@ impl Batch {
         items[..=home].rotate_right(1);
         let keyspace: Arc<str> = Arc::from(items[0].keyspace.as_str());
         let key = first_key(&items[0]).clone();
-        let operation = self.request(items, entities, deadline).await?;
+        let operation = self.request(items, entities)?;
         let timeout = Some(deadline.saturating_duration_since(Instant::now()));
         let context = CallContext { keyspace, timeout, ..self.context.clone() };
         let answer = context.call(key, operation).await.map_err(Error::explain_abort)?;
@@ -241,22 +238,13 @@ impl Batch {
     }
 
     /// Returns the cheapest request that applies the items.
-    async fn request(
-        &self,
-        items: Vec<v1::CommitItem>,
-        entities: usize,
-        deadline: Instant,
-    ) -> Result<WireOperation, Error> {
-        let (driver, keyspace) = (&self.context.driver, items[0].keyspace.clone());
+    fn request(&self, items: Vec<v1::CommitItem>, entities: usize) -> Result<WireOperation, Error> {
         if self.one_shard {
-            driver.require_version(formats::SHARD_COMMITS, ONE_SHARD, &keyspace, deadline).await?;
             let request = v1::CommitRequest { items, one_shard: true, ..Default::default() };
             return Ok(WireOperation::Commit(request));
         }
         if entities > 1 || !self.ranges.is_empty() {
             limits::check_commit_entities(entities)?;
-            let what = "a batch over several entities";
-            driver.require_transactions(what, &keyspace, deadline).await?;
             return Ok(WireOperation::Commit(v1::CommitRequest { items, ..Default::default() }));
         }
         let operations = items.into_iter().filter_map(|item| match item.kind {

@@ -8,7 +8,7 @@ use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{entity, formats, limits, v1};
+use coracle_proto::{entity, limits, v1};
 use tokio::time::Instant;
 
 use super::group::{Verdict, reused_id_fault};
@@ -79,10 +79,6 @@ impl Model {
     /// Validates the request, and locates each of its items.
     fn locate_items(&self, request: &v1::CommitRequest) -> Result<Vec<KeyLocation>, Fault> {
         limits::check_commit(&request.items)?;
-        if request.one_shard {
-            let active = self.map.active_version();
-            formats::require(active, formats::SHARD_COMMITS, "a batch for one shard")?;
-        }
         let (mut locations, mut entities) = (Vec::new(), BTreeSet::new());
         for item in &request.items {
             let keyspace = self.requested_keyspace(&item.keyspace)?;

@@ -213,7 +213,7 @@ impl Model {
         limits::check_keyspace_name(&request.name)?;
         limits::check_history(request.history_ms)?;
         if request.change_log_off {
-            check_log_off(&request.name, self.map.active_version())?;
+            check_log_off(&request.name)?;
         }
         let rule = EntityRule::from_request(request.entity_rule.as_ref())?;
         let history_ms = match request.has_history || request.history_ms > 0 {
@@ -262,7 +262,7 @@ impl Model {
         let was_off = changed.change_log_off;
         let is_off = request.change_log_off.unwrap_or(was_off);
         if is_off {
-            check_log_off(&request.name, self.map.active_version())?;
+            check_log_off(&request.name)?;
         }
         if (history_ms, is_off) == (changed.history_ms, was_off) {
             return Ok(changed);

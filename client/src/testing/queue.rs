@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::formats;
 use coracle_proto::queue::{
     Fate, Receipt, Settlement, Stagger, StoredTask, TAKE_BYTES_MAX, Terms, after, decode,
 };
@@ -93,7 +92,6 @@ impl Model {
         route: Option<&v1::Route>,
     ) -> Result<KeyLocation, Fault> {
         self.check_initialized()?;
-        formats::require(self.map.active_version(), formats::QUEUE_CALLS, "a call of a queue")?;
         queue_keys::check_name("queue", queue, NAME_MAX)?;
         self.locate(
             if keyspace.is_empty() { QUEUES } else { keyspace },
@@ -195,7 +193,6 @@ impl Model {
 
 #[cfg(test)]
 mod tests {
-    use coracle_proto::reason::Reason;
 
     use super::*;
     use crate::testing::FakeCluster;
@@ -218,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_take_gets_its_first_result_and_needs_its_version() {
+    async fn a_repeated_take_gets_its_first_result() {
         let (fake, queue) = cluster_with_queue().await;
         let birth = fake.now_ms();
         assert_eq!(take(&fake, 1, birth), Ok(Vec::new()));
@@ -228,8 +225,6 @@ mod tests {
         assert_eq!(take(&fake, 1, birth), Ok(Vec::new()));
         let tasks = take(&fake, 2, birth).unwrap();
         assert_eq!((tasks.len(), take(&fake, 2, birth)), (1, Ok(tasks)));
-        fake.set_active_version(formats::QUEUE_CALLS - 1);
-        assert_eq!(take(&fake, 3, birth).unwrap_err().reason, Reason::Unsupported);
     }
 
     #[tokio::test(start_paused = true)]

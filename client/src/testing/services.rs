@@ -394,9 +394,8 @@ impl AdminService for FakeNode {
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
         let mut state = self.cluster.state.lock();
         let map = state.model.wire_map();
-        // Like an older node, one below that version ignores the field.
         let asked = request.get_ref().node;
-        let id = if asked == 0 || map.active_version < 6 { self.id } else { NodeId(asked) };
+        let id = if asked == 0 { self.id } else { NodeId(asked) };
         if id != self.id && !(state.model.nodes().contains(&id) && state.links.of(id).is_up) {
             return Err(Fault::new(Reason::Unreachable, "the node has sent no status").into());
         }

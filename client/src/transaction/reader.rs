@@ -55,9 +55,8 @@ impl Reader {
     }
 
     /// Returns the estimated cluster time, raised to the highest version that the client has seen.
-    pub(super) async fn choose_version(&self, keyspace: &str) -> Result<u64, Error> {
-        let (driver, what) = (&self.context.driver, "a transaction with several reads or a scan");
-        driver.require_transactions(what, keyspace, self.deadline).await?;
+    pub(super) async fn choose_version(&self) -> Result<u64, Error> {
+        let driver = &self.context.driver;
         let now = driver.checked_time_ms(self.deadline).await? << LOGICAL_BITS;
         let session = &driver.watcher.session;
         // On the wire, 0 means the newest version.

@@ -178,7 +178,7 @@ impl Transaction {
         if let Some(version) = self.update(|footprint| Ok(footprint.version))? {
             return Ok((version, Reads::new()));
         }
-        let chosen = self.reader().choose_version(&self.keyspace).await;
+        let chosen = self.reader().choose_version().await;
         self.update(|footprint| Ok((chosen?, footprint.reads.clone())))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_client::net::{Connecting, Net, Stream};
 use coracle_client::testing::{Act, FakeCluster};
-use coracle_client::{Client, EntityRule, Operation};
+use coracle_client::{Client, EntityRule};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
 use tokio::time::{sleep, timeout};
 
@@ -142,16 +142,4 @@ async fn a_call_makes_an_idle_client_reconnect() {
     }
     sleep(MOMENT).await;
     assert!(clients.iter().all(has_new_map));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_transaction_fetches_the_map_before_it_asks_for_the_upgrade() {
-    let cluster = start(3, 4);
-    let newest = cluster.client().await.admin().upgrade().await.unwrap().active_version;
-    cluster.set_active_version(3);
-    let client = cluster.client().await;
-    cluster.hold_map();
-    cluster.set_active_version(newest);
-    let batch = client.batch([Operation::put("a", "x"), Operation::put("b", "x")]);
-    assert!(batch.await.unwrap().applied.is_some());
 }

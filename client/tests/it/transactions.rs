@@ -249,23 +249,13 @@ fn methods(fake: &FakeCluster) -> Vec<&'static str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_batch_over_several_entities_needs_a_commit_and_the_upgrade() {
+async fn only_a_batch_over_several_entities_needs_a_commit() {
     let (fake, shop) = setup().await;
     let within = || shop.batch([Operation::put("7/a", "x"), Operation::put("7/b", "x")]);
     assert!(within().await.unwrap().applied.is_some());
     assert!(shop.batch(everywhere("x")).await.unwrap().applied.is_some());
     shop.transact(count_up).await.unwrap();
     assert_eq!(methods(&fake), ["write", "commit", "batch_get", "write"]);
-
-    fake.set_active_version(3);
-    let shop = fake.client().await.keyspace("shop");
-    assert_eq!(shop.transact(count_up).await.unwrap(), 2);
-    let batch = shop.batch(everywhere("y")).await.unwrap_err();
-    let reads = shop.transact(|tx| async move { tx.multi_get(["7/a", "8/a"]).await }).await;
-    for error in [batch, reads.unwrap_err()] {
-        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied));
-        assert!(error.to_string().contains("coracle upgrade finalize"), "{error}");
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,10 +279,6 @@ async fn a_batch_for_one_shard_has_many_entities_but_never_spans_shards() {
     let error = shop.batch(spread).one_shard().await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::CrossEntity, Outcome::NotApplied));
     assert!(shop.get(inside[200].clone()).await.unwrap().is_none());
-
-    fake.set_active_version(4);
-    let shop = fake.client().await.keyspace("shop");
-    assert_eq!(shop.batch(many).one_shard().await.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
 #[tokio::test(start_paused = true)]

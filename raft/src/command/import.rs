@@ -40,8 +40,7 @@ pub enum ImportKind {
     Changes,
     /// A part of a standby's base: the state of its keys at the position.
     Base,
-    /// A part of a restore, whose records all have the position as their version. It must not be
-    /// proposed below the active version `formats::RESTORE_IMPORTS`.
+    /// A part of a restore, whose records all have the position as their version.
     Restore {
         /// The keyspace's revision in the map that had the restore's fence.
         revision: u64,

@@ -14,8 +14,7 @@ pub struct Settings {
     pub history_ms: u64,
     /// The settings revision, starting at 1. Older revisions never replace newer ones.
     pub revision: u64,
-    /// Whether the keyspace's changes stay out of the change log. It must not be set below the
-    /// active version `formats::CHANGE_LOG`.
+    /// Whether the keyspace's changes stay out of the change log.
     pub change_log_off: bool,
 }
 

@@ -2,12 +2,10 @@
 //! encodes them, and `apply::transaction` gives them their effects.
 //!
 //! The first entity of a batch is its *home entity*, and every other one a *participant*.
-//! Participants prepare, the home commits, and then participants resolve. No step may be proposed
-//! below the active version `formats::FULLER_RECORDS`. A batch whose entities share a shard needs
-//! only the commit, which then carries all their operations.
+//! Participants prepare, the home commits, and then participants resolve. A batch whose entities
+//! share a shard needs only the commit, which then carries all their operations.
 //!
-//! Batches on busy entities share these steps as the members of a *round* (`apply::round`). All that
-//! concerns rounds needs the active version `formats::ROUNDS`.
+//! Batches on busy entities share these steps as the members of a *round* (`apply::round`).
 
 use std::iter::once;
 
@@ -76,7 +74,6 @@ pub enum Action {
         /// batch's failure. A coordinator aborts for a reason of its own by adding a refusal.
         votes: Vec<Vote>,
         /// Instead of votes: the operations on each other entity, with the step's id and epoch 0.
-        /// Must be empty below the active version `formats::SHARD_COMMITS`.
         others: Vec<Write>,
         /// Whether a batch that has met a lock withdraws instead of failing. It then has no result,
         /// but no later commit can use its votes. So it may discard its locks and join a round.

@@ -1,7 +1,4 @@
 //! Starts a group's change log and sets its holds. `crate::change_log` reads the log.
-//!
-//! Older programs cannot decode these entries, so callers first check that the cluster's active
-//! version has reached `formats::CHANGE_LOG`.
 
 use super::Group;
 use crate::command::{Command, Hold};

@@ -1,7 +1,4 @@
 //! Proposes imports, reads those of a restore back, and ends a standby's once it is promoted.
-//!
-//! Older programs cannot decode these entries, so callers first check that the cluster's active
-//! version has reached `formats::FULLER_RECORDS`, or for a restore `formats::RESTORE_IMPORTS`.
 
 use coracle_proto::entity::EntityRule;
 use tokio::time::Instant;

@@ -319,7 +319,7 @@ impl LogBuilder {
         let index = self.log.len() as u64 + 1;
         // The upgrade is finalized within most histories, and some leaders learn of it late.
         let is_new = index > 12 && !index.is_multiple_of(5);
-        let active = if is_new { formats::NEWEST } else { formats::FIRST };
+        let active = if is_new { formats::NEWEST } else { formats::FLOOR };
         let entry = TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }
             .encode_at(active);
         self.log.push((self.term, index, Payload::Command(entry)));

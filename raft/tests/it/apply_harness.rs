@@ -34,7 +34,7 @@ impl TestGroup {
 
     /// Creates a group without a descriptor.
     pub(crate) fn fresh(bounds: Bounds) -> TestGroup {
-        let (store, active_version) = (Store::new(bounds), coracle_proto::formats::FIRST);
+        let (store, active_version) = (Store::new(bounds), coracle_proto::formats::FLOOR);
         TestGroup { store, now_ms: START_MS, term: 1, index: 0, active_version }
     }
 

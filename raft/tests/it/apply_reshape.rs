@@ -268,7 +268,7 @@ fn plan_to_absorb(right: &TestGroup) -> AbsorbShard {
 
 #[test]
 fn merge_counts_shares_anew_whichever_side_has_them() {
-    let versions = [coracle_proto::formats::ROUNDS, coracle_proto::formats::SAFE_DEFAULTS];
+    let versions = [coracle_proto::formats::FLOOR, coracle_proto::formats::SAFE_DEFAULTS];
     for (ours, theirs) in versions.into_iter().flat_map(|it| versions.map(|other| (it, other))) {
         let (mut left, mut right) = neighbours();
         (left.active_version, right.active_version) = (ours, theirs);

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use coracle_proto::formats::{ROUNDS, SAFE_DEFAULTS};
+use coracle_proto::formats::{FLOOR, SAFE_DEFAULTS};
 use coracle_raft::apply::Outcome;
 use coracle_raft::apply::dedup::{AGE_MS_MIN, Bounds};
 use coracle_raft::command::{Command, RequestId, Write};
@@ -39,12 +39,12 @@ fn results(group: &TestGroup) -> u64 {
 
 #[test]
 fn bulk_writer_keeps_only_its_last_pipeline() {
-    for (active_version, kept, served) in [(ROUNDS, BOUNDS.results, 0), (SAFE_DEFAULTS, 500, 1)] {
+    for (active_version, kept, served) in [(FLOOR, BOUNDS.results, 0), (SAFE_DEFAULTS, 500, 1)] {
         let mut group = TestGroup { active_version, ..TestGroup::new(BOUNDS) };
         for first in (0..4_000).step_by(500) {
             send(&mut group, 1, first..first + 500, first);
         }
-        if active_version == ROUNDS {
+        if active_version == FLOOR {
             send(&mut group, 3, 0..BOUNDS.results, 0);
         }
         assert_eq!((results(&group), send(&mut group, 2, 0..1, 0)), (kept, served));
@@ -102,7 +102,7 @@ fn earlier_results_deduplicate_and_are_dropped_but_count_in_no_share() {
     group.active_version = SAFE_DEFAULTS;
     assert!(group.entry(Command::Writes(old)).iter().all(|reply| reply.duplicate));
     // A leader that learns of the version late does not end the sharing.
-    (group.active_version, group.now_ms) = (ROUNDS, group.now_ms + 1_000);
+    (group.active_version, group.now_ms) = (FLOOR, group.now_ms + 1_000);
     assert_eq!(send(&mut group, 1, 600..2_000, 0), 700);
     assert_eq!(send(&mut group, 1, 2_000..2_020, 2_000), 20);
     assert_eq!(results(&group), 20);
@@ -129,7 +129,7 @@ fn replicas_agree_and_apply_no_retry_twice() {
             let retried = sent[sent.len() - 1 - random.random_range(0..sent.len().min(8))].clone();
             let entry = [sent[sent.len() - 1].clone(), retried].concat();
             warm.now_ms += random.random_range(0..10_000);
-            warm.active_version = if round < 10 { ROUNDS } else { SAFE_DEFAULTS };
+            warm.active_version = if round < 10 { FLOOR } else { SAFE_DEFAULTS };
             (cold.now_ms, cold.active_version) = (warm.now_ms, warm.active_version);
             cold.store = Store::from_raw(&cold.store.raw(), bounds);
             let replies = warm.entry(Command::Writes(entry.clone()));

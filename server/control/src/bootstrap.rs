@@ -114,10 +114,6 @@ async fn plan_and_adopt_unboxed(
                     first_map(nodes, options, random)
                 }
             };
-            if options.standby_of.is_some() && plan.active_version < formats::FULLER_RECORDS {
-                let why = "a node runs a release without standbys: upgrade every node first";
-                return Err(InitError::Failed(why.to_owned()));
-            }
             check_and_store(store, &plan)?;
             plan
         }
@@ -136,9 +132,6 @@ pub fn store_new_plan(
 }
 
 fn check_and_store(store: &dyn IdentityStore, plan: &v1::ShardMap) -> Result<(), InitError> {
-    for node in &plan.nodes {
-        layout::check_region(plan, &node.region).map_err(InitError::Failed)?;
-    }
     if !plan.rings.is_empty() {
         layout::check_nodes(layout::of(plan, rings::DEFAULT), &plan.nodes)
             .map_err(InitError::Failed)?;

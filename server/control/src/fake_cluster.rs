@@ -147,7 +147,7 @@ impl IdentityStore for FirstNode {
     }
 
     fn marked_version(&self) -> u32 {
-        formats::FIRST
+        formats::FLOOR
     }
 
     fn mark_version(&self, _: u32) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_proto::shard_map::{Keyspace, META_SHARD, RingId, ShardMap};
-use coracle_proto::{formats, v1};
+use coracle_proto::v1;
 use coracle_raft::command::Settings;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
@@ -47,8 +47,6 @@ pub(crate) fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
 
 /// Returns the history that the groups keep. Closing and opening raise the keyspace's revision.
 fn history_ms(map: &ShardMap, keyspace: &Keyspace) -> u64 {
-    let takes_restores = keyspace.fence != 0
-        && map.role() == v1::ClusterRole::Primary
-        && map.active_version() >= formats::RESTORE_IMPORTS;
+    let takes_restores = keyspace.fence != 0 && map.role() == v1::ClusterRole::Primary;
     keyspace.history_ms.max(if takes_restores { CLOSED_HISTORY_MS_MIN } else { 0 })
 }

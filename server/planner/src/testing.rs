@@ -1,6 +1,6 @@
 //! Builds records for tests: shards on the first three nodes, all nodes active, no operations.
 
-use coracle_proto::{formats, layout, peer, rings, v1};
+use coracle_proto::{layout, peer, rings, v1};
 
 use super::operations_record::Operations;
 use crate::record_set::RecordSet;
@@ -24,6 +24,7 @@ fn node(id: u64) -> v1::Node {
 pub fn records(shards: impl Iterator<Item = v1::Shard>, nodes: u64) -> RecordSet {
     RecordSet {
         map: v1::ShardMap {
+            active_version: coracle_proto::formats::FLOOR,
             cluster_id: "c".to_owned(),
             epoch: 1,
             shards: shards.collect(),
@@ -59,7 +60,6 @@ pub fn two_rings() -> (RecordSet, u64) {
     let mut records = records((0..5).map(placed), 8);
     records.ids.next_shard = 5;
     let map = &mut records.map;
-    map.active_version = formats::RINGS;
     for node in &mut map.nodes {
         node.region = if node.id <= 4 { "fra" } else { "iad" }.to_owned();
         (node.zone, node.address) = (format!("z{}", node.id), format!("n{}:1", node.id));

@@ -34,7 +34,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_proto::formats;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::command::{Entity, RequestId, TransactionRecord};
@@ -93,11 +92,6 @@ impl Router {
     /// Returns the timeouts for steps with `bytes` of operations in all.
     fn timeouts(&self, bytes: usize) -> pace::Timeouts {
         self.transactions.pace.lock().timeouts(self.leases(1), bytes, Instant::now())
-    }
-
-    /// Returns whether every node knows rounds. Until then, a batch that meets a lock is aborted.
-    fn has_rounds(&self) -> bool {
-        self.parts.map.current().is_some_and(|map| map.active_version() >= formats::ROUNDS)
     }
 
     /// Returns the entities that this node has found busy within the last lease or two.

@@ -13,7 +13,7 @@ use coracle_proto::shard_map::{
 };
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{formats, limits, v1};
+use coracle_proto::{limits, v1};
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Import, ImportKind, ImportRecord};
@@ -141,14 +141,13 @@ fn check_cluster(map: &ShardMap, is_restore: bool) -> Result<(), Fault> {
             let message = "only a primary accepts a restore: see `coracle standby status`";
             return Err(Fault::new(Reason::NotAllowed, message));
         }
-        let what = "a restore's import";
-        return formats::require(map.active_version(), formats::RESTORE_IMPORTS, what);
+        return Ok(());
     }
     if map.role() != v1::ClusterRole::Standby {
         let message = "only a standby accepts imports: see `coracle standby status`";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
-    formats::require(map.active_version(), formats::FULLER_RECORDS, "an import")
+    Ok(())
 }
 
 /// Returns the keyspace of an import that the map allows.

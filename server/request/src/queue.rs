@@ -92,7 +92,6 @@ pub(crate) fn resolve(
     request: &v1::QueueRequest,
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
-    formats::require(map.active_version(), formats::QUEUE_CALLS, "a call of QueueService")?;
     let keyspace =
         shard_request::open_keyspace(map, shard_request::queue_keyspace(request), origin)?;
     check_keyspace(map, keyspace)?;
@@ -233,7 +232,7 @@ impl Attempt<'_> {
         note: Bytes,
     ) -> Result<Option<Noted>, ServeError> {
         let (router, map, group) = (self.router, self.map, self.group);
-        let converted = operations.iter().map(|it| shard_request::operation_of(map, it));
+        let converted = operations.iter().map(shard_request::operation_of);
         let write = self.noted_write(id, converted.collect::<Result<_, _>>()?, note);
         // No call adds a lasting key, so workers can empty a full disk.
         let puts = write.operations.iter().any(|it| matches!(it.change, Change::Put { .. }));

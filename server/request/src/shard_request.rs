@@ -10,7 +10,7 @@ use coracle_proto::shard_map::{
     Keyspace, KeyspaceId, Ring, RingId, SYSTEM_KEYSPACE, ShardId, ShardMap, split_fence,
 };
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::{formats, limits, v1};
+use coracle_proto::{limits, v1};
 use coracle_raft::command::{self, Change, Condition};
 
 use super::commit::{batch, step};
@@ -181,8 +181,7 @@ pub(crate) fn resolve(
         Operation::Put(request) => {
             limits::check_put(request)?;
             let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
-            let operations =
-                single_operation(map, &request.key, request.condition.as_ref(), change)?;
+            let operations = single_operation(&request.key, request.condition.as_ref(), change)?;
             let write = UnroutedWrite {
                 keyspace: open_keyspace(map, &request.keyspace, origin)?,
                 operations,
@@ -196,7 +195,6 @@ pub(crate) fn resolve(
             let write = UnroutedWrite {
                 keyspace: open_keyspace(map, &request.keyspace, origin)?,
                 operations: single_operation(
-                    map,
                     &request.key,
                     request.condition.as_ref(),
                     Change::Delete,
@@ -215,7 +213,7 @@ pub(crate) fn resolve(
                 operations: request
                     .operations
                     .iter()
-                    .map(|operation| operation_of(map, operation))
+                    .map(operation_of)
                     .collect::<Result<_, _>>()?,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
@@ -448,77 +446,58 @@ impl UnroutedWrite<'_> {
 }
 
 fn single_operation(
-    map: &ShardMap,
     key: &Bytes,
     condition: Option<&v1::Condition>,
     change: Change,
 ) -> Result<Vec<command::Operation>, Fault> {
-    let condition = condition.map(|it| condition_of(map, it)).transpose()?;
+    let condition = condition.map(condition_of).transpose()?;
     Ok(vec![command::Operation { key: key.clone(), condition, change }])
 }
 
-/// Converts an operation of a batch. The node that proposes a write resolves it too, so nothing
-/// above the active version enters a log. That version never falls: an old map only refuses more.
-pub(crate) fn operation_of(
-    map: &ShardMap,
-    operation: &v1::Operation,
-) -> Result<command::Operation, Fault> {
+/// Converts an operation of a batch.
+pub(crate) fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> {
     use v1::operation::Kind;
-    let require = |what| formats::require(map.active_version(), formats::FULLER_RECORDS, what);
-    let keeping_ttl = |by, ttl_ms| {
-        let what = "an increment that keeps or sets a TTL";
-        let allowed = formats::require(map.active_version(), formats::COUNTER_TTL, what);
-        allowed.map(|()| Change::IncrementKeepTtl { by, ttl_ms })
-    };
     let change = match &operation.kind {
         Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },
         Some(Kind::Delete(_)) => Change::Delete,
-        Some(Kind::Increment(increment)) => keeping_ttl(increment.by, 0)?,
-        Some(Kind::IncrementKeepTtl(increment)) => keeping_ttl(increment.by, increment.ttl_ms)?,
+        Some(Kind::Increment(increment)) => {
+            Change::IncrementKeepTtl { by: increment.by, ttl_ms: 0 }
+        }
+        Some(Kind::IncrementKeepTtl(increment)) => {
+            Change::IncrementKeepTtl { by: increment.by, ttl_ms: increment.ttl_ms }
+        }
         Some(Kind::IncrementClearTtl(increment)) => Change::Increment { by: increment.by },
         Some(Kind::Check(_)) => Change::Check,
-        Some(Kind::Touch(touch)) => {
-            require("a touch")?;
-            Change::Touch { ttl_ms: touch.ttl_ms }
-        }
+        Some(Kind::Touch(touch)) => Change::Touch { ttl_ms: touch.ttl_ms },
         Some(Kind::PutKeepTtl(put)) => {
-            require("a put that keeps a TTL")?;
             Change::PutKeepTtl { value: put.value.clone(), ttl_ms: put.ttl_ms }
         }
         Some(Kind::IncrementWithin(increment)) => {
-            require("an increment with bounds")?;
             let (min, max) = (increment.min.unwrap_or(i64::MIN), increment.max.unwrap_or(i64::MAX));
             if min > max {
                 return Err(Fault::invalid("increment_within.min", "min is above max"));
             }
             Change::IncrementWithin { by: increment.by, ttl_ms: increment.ttl_ms, min, max }
         }
-        Some(Kind::Get(_)) => {
-            require("a write that returns an entry")?;
-            Change::Get
-        }
+        Some(Kind::Get(_)) => Change::Get,
         None => {
             let message = "the operation kind is missing or unknown to this version";
             return Err(Fault::invalid("operations.kind", message));
         }
     };
-    let condition = operation.condition.as_ref().map(|it| condition_of(map, it)).transpose()?;
+    let condition = operation.condition.as_ref().map(condition_of).transpose()?;
     Ok(command::Operation { key: operation.key.clone(), condition, change })
 }
 
 /// Converts a condition. An unknown kind is an error: ignoring it would make the write
 /// unconditional.
-fn condition_of(map: &ShardMap, condition: &v1::Condition) -> Result<Condition, Fault> {
+fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
     use v1::condition::Kind;
     match &condition.kind {
         Some(Kind::IfAbsent(true)) => Ok(Condition::IfAbsent),
         Some(Kind::IfVersion(version)) => Ok(Condition::IfVersion(*version)),
         Some(Kind::IfValue(value)) => Ok(Condition::IfValue(value.clone())),
-        Some(Kind::IfPresent(true)) => {
-            let what = "the condition if_present";
-            formats::require(map.active_version(), formats::FULLER_RECORDS, what)?;
-            Ok(Condition::IfPresent)
-        }
+        Some(Kind::IfPresent(true)) => Ok(Condition::IfPresent),
         Some(Kind::IfPresent(false)) => {
             Err(Fault::invalid("condition.if_present", "if_present must be true or unset"))
         }

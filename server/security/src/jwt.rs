@@ -14,7 +14,7 @@ mod fetch;
 mod refresher;
 
 pub use fetch::fetch_keys;
-pub use issuer::{check_authorities, check_issuer, check_issuer_version, check_keys, count_keys};
+pub use issuer::{check_authorities, check_issuer, check_keys, count_keys};
 pub use login::Login;
 pub use refresher::Refresher;
 pub use verifier::{Claims, JwtError, Verifier};

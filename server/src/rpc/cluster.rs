@@ -171,9 +171,9 @@ impl ClusterService for ClusterApi {
         let act = async {
             check_create(&request)?;
             self.check_role(false)?;
-            let active_version = self.router.current_map()?.active_version();
+            self.router.current_map()?;
             if request.change_log_off {
-                check_log_off(&request.name, active_version)?;
+                check_log_off(&request.name)?;
             }
             let _permit = self.router.admission().admit(0)?;
             self.keyspaces.create(request.clone(), ctx).await
@@ -193,9 +193,9 @@ impl ClusterService for ClusterApi {
         let act = async {
             check_update(&request)?;
             self.check_role(false)?;
-            let active_version = self.router.current_map()?.active_version();
+            self.router.current_map()?;
             if request.change_log_off == Some(true) {
-                check_log_off(&request.name, active_version)?;
+                check_log_off(&request.name)?;
             }
             let _permit = self.router.admission().admit(0)?;
             check_settings(&self.router, &request).await?;

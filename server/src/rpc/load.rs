@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_backup::load::{self, File, LOADS_MAX, LoadError, ROUND_BYTES_MAX, Sink};
 use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys};
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
-use coracle_proto::{formats, v1};
+use coracle_proto::v1;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::import::{charge, import};
 use coracle_server_request::router::Router;
@@ -87,7 +87,6 @@ impl Loads {
         ctx: RequestContext,
     ) -> Result<v1::LoadResponse, Fault> {
         let (map, admission) = (self.router.current_map()?, self.router.admission());
-        formats::require(map.active_version(), formats::RESTORE_IMPORTS, "a load")?;
         check_load(&map, self.router.node(), request)?;
         let file = File::of(request).map_err(|error| Fault::invalid("file", error.to_string()))?;
         let bucket = self.open(&request.url)?;

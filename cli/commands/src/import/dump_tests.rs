@@ -240,18 +240,15 @@ async fn a_repeated_key_does_not_end_a_batch() {
 }
 
 #[tokio::test]
-async fn records_travel_in_batches_once_an_upgrade_is_finalized() {
-    for (version, writes) in [(5, 1..2_500), (4, 5_000..6_000)] {
-        let mut bench = Testbed::new().await;
-        bench.cluster.set_active_version(version);
-        bench.keyspace = bench.cluster.client().await.keyspace("default");
-        bench.keyspace.get("a").await.unwrap();
-        (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 256);
-        let text: String = (0..5_000).map(|line| format!("{line:04}\t1\n")).collect();
-        assert_eq!(bench.import(&text).await.unwrap().records, 5_000);
-        assert!(writes.contains(&bench.cluster.counts().writes), "{:?}", bench.cluster.counts());
-        assert_eq!(bench.keys().await.len(), 5_000);
-    }
+async fn records_travel_in_batches() {
+    let mut bench = Testbed::new().await;
+    bench.keyspace = bench.cluster.client().await.keyspace("default");
+    bench.keyspace.get("a").await.unwrap();
+    (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 256);
+    let text: String = (0..5_000).map(|line| format!("{line:04}\t1\n")).collect();
+    assert_eq!(bench.import(&text).await.unwrap().records, 5_000);
+    assert!((1..2_500).contains(&bench.cluster.counts().writes), "{:?}", bench.cluster.counts());
+    assert_eq!(bench.keys().await.len(), 5_000);
 }
 
 #[tokio::test]

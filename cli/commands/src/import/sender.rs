@@ -292,22 +292,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_expire_by_the_servers_time_in_a_batch_and_before_an_upgrade_is_finalized() {
-        for (version, expected) in [(5, &["commit"][..]), (4, &["put", "put"][..])] {
-            let cluster = FakeCluster::shape().shards(1).start();
-            cluster.set_active_version(version);
-            cluster.advance(Duration::from_secs(10 * 365 * 24 * 3_600));
-            let sender = sender(&cluster, PATIENCE).await;
-            let now_ms = now_ms(&sender.keyspace);
-            let [past, future] = [now_ms - 1, now_ms + 60_000].map(Lifetime::UntilMs);
-            let results = write(&sender, &[past, future, Lifetime::Forever]).await;
-            assert_eq!(results, [Ok(Expired), Ok(Expiring), Ok(Stored)]);
-            assert_eq!(methods(&cluster), expected);
-            let entries = sender.keyspace.multi_get(["0", "1", "2"]).await.unwrap();
-            let expiry = |at: usize| entries[at].as_ref().map(|entry| entry.expires_at_ms);
-            assert_eq!((expiry(0), expiry(2)), (None, Some(None)));
-            assert!(expiry(1).flatten().unwrap().abs_diff(now_ms + 60_000) < 10_000);
-        }
+    async fn records_expire_by_the_servers_time_in_a_batch() {
+        let cluster = FakeCluster::shape().shards(1).start();
+        cluster.advance(Duration::from_secs(10 * 365 * 24 * 3_600));
+        let sender = sender(&cluster, PATIENCE).await;
+        let now_ms = now_ms(&sender.keyspace);
+        let [past, future] = [now_ms - 1, now_ms + 60_000].map(Lifetime::UntilMs);
+        let results = write(&sender, &[past, future, Lifetime::Forever]).await;
+        assert_eq!(results, [Ok(Expired), Ok(Expiring), Ok(Stored)]);
+        assert_eq!(methods(&cluster), ["commit"]);
+        let entries = sender.keyspace.multi_get(["0", "1", "2"]).await.unwrap();
+        let expiry = |at: usize| entries[at].as_ref().map(|entry| entry.expires_at_ms);
+        assert_eq!((expiry(0), expiry(2)), (None, Some(None)));
+        assert!(expiry(1).flatten().unwrap().abs_diff(now_ms + 60_000) < 10_000);
     }
 
     #[tokio::test]

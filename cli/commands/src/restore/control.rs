@@ -13,8 +13,8 @@ use coracle_client::admin::{
 };
 use coracle_client::{Client, Error, ErrorKind, Keyspace};
 use coracle_proto::credentials::Sha256;
+use coracle_proto::v1;
 use coracle_proto::v1::change_policy_request::Change;
-use coracle_proto::{formats, v1};
 
 use crate::failure::Failure;
 use crate::loads::Cluster;
@@ -58,8 +58,10 @@ pub(super) trait Control {
     /// Records the progress or the end of a restore.
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop>;
 
-    /// Returns whether the cluster's active version has loads.
-    async fn has_loads(&self) -> Result<bool, Failure>;
+    /// Returns whether loads can fill a closed keyspace. Only tests of the other way say no.
+    fn has_loads(&self) -> bool {
+        true
+    }
 
     /// Returns the cluster that loads fill.
     fn cluster(&self) -> Arc<dyn Cluster>;
@@ -133,13 +135,6 @@ impl Control for Client {
             ErrorKind::Conflict => Stop::Superseded(error.display_as_change().to_string()),
             _ => Failure::change(format!("update restore {}", update.id), &error).into(),
         })
-    }
-
-    async fn has_loads(&self) -> Result<bool, Failure> {
-        let diagnosis = self.admin().diagnosis();
-        let map = call(|| diagnosis.map_with_wire()).await;
-        let (_, map) = map.map_err(|error| Failure::call("read the shard map", &error))?;
-        Ok(map.active_version >= formats::RESTORE_IMPORTS)
     }
 
     fn cluster(&self) -> Arc<dyn Cluster> {

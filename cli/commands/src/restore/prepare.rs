@@ -151,7 +151,7 @@ async fn read_deltas(
     let may_load = plan.options.mode == Mode::Closed && !plan.options.dry_run;
     plan.is_loaded = match &position {
         Some(position) => may_load && position.loads.is_some(),
-        None => may_load && !is_too_slow_for_loads(plan) && control.has_loads().await?,
+        None => may_load && !is_too_slow_for_loads(plan) && control.has_loads(),
     };
     if plan.is_loaded && !plan.moment.is_base() {
         match position.and_then(|position| position.loads) {

@@ -60,9 +60,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
 async fn run_phases(testbed: &mut Testbed<OldProgram>, load: &CheckedLoad) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
     let shard = load.run_phase("old release", split(&client, ShardId(1))).await?;
-    // 0.1.0 does not know this call.
-    let upgrade = client.admin().upgrade().await;
-    let active = upgrade.map_or(formats::FIRST, |it| it.active_version);
+    let active = client.admin().upgrade().await.map_err(text)?.active_version;
     load.run_phase("roll forward", roll_forward(testbed, shard, active)).await?;
     let (child, kept) = load.run_phase("new release", use_new_release(testbed, shard)).await?;
     load.run_phase("roll back", roll_back(testbed, child)).await?;
@@ -94,7 +92,6 @@ async fn roll_forward(
     shard: ShardId,
     active: u32,
 ) -> Result<(), String> {
-    let refuses_watches = active < formats::CHANGE_LOG;
     testbed.roll(&[N3], Release::New).await?;
     testbed.transfer_both_ways(shard, N1, N3).await?;
     testbed.cluster.lead_all(N1).await?;
@@ -102,21 +99,17 @@ async fn roll_forward(
     testbed.cluster.lead_all(N3).await?;
     plain_gets::check(testbed, N1).await?;
     // Old followers must apply what the new leader proposes, and then an old leader takes part.
-    gates::check_batches(testbed.cluster.client(), active).await?;
-    gates::check_queue(testbed, N3, active).await?;
+    gates::check_batches(testbed.cluster.client()).await?;
+    gates::check_queue(testbed, N3).await?;
     until("n1 leads a shard", TIMEOUT, async || testbed.lead(shard, N1).await.map(drop)).await?;
-    gates::check_batches(testbed.cluster.client(), active).await?;
+    gates::check_batches(testbed.cluster.client()).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
     testbed.roll(&[N2], Release::New).await?;
     if active < formats::NEWEST {
         gates::check_finalize_is_refused(testbed, N2, N1).await?;
     }
-    if refuses_watches {
-        gates::check_watch_is_refused(testbed, N2).await?;
-    }
-    testbed.roll(&[N1], Release::New).await?;
-    if refuses_watches { gates::check_watch_is_refused(testbed, N1).await } else { Ok(()) }
+    testbed.roll(&[N1], Release::New).await
 }
 
 /// Has the new release write a keyspace, TTLs and a split, and recover from a kill. Returns the

@@ -171,10 +171,6 @@ impl AccessControl {
         change: &mut Change,
     ) -> Result<Vec<String>, Fault> {
         let enforced = i32::from(AccessMode::Enforced);
-        if let Change::SetIssuer(issuer) = &*change {
-            let active = self.map.current().map_or(0, |map| map.active_version());
-            jwt::check_issuer_version(issuer, active)?;
-        }
         match change {
             Change::Mode(mode) if *mode == enforced && before.mode != enforced => {
                 check_enforceable(&self.usage_of_nodes(before).await)?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Node, NodeId};
-use coracle_proto::{formats, layout, peer, v1};
+use coracle_proto::{formats, peer, v1};
 use coracle_server_base::release::Release;
 use coracle_server_planner::decide::scale;
 use coracle_server_planner::record_set::RecordsError;
@@ -48,7 +48,7 @@ impl Api<'_> {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
-            is_needed.and_then(|()| layout::check_region(map, &from.region))?;
+            is_needed?;
             map.nodes.push(v1::Node {
                 id: ids.next_node,
                 address: from.address.clone(),

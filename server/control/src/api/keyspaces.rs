@@ -13,7 +13,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, RingId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
-use coracle_proto::{formats, rings, v1};
+use coracle_proto::{rings, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::decide::ring::of_new_keyspace;
 use coracle_server_planner::record_set::RecordSet;
@@ -125,8 +125,7 @@ impl Api<'_> {
         let map = changed.await?.map;
         let reply = self.keyspace_reply(&map, &updated, request.validate_only).await;
         let switches_on = request.change_log_off == Some(false) && !request.validate_only;
-        // Below that version no log is off.
-        if switches_on && map.active_version >= formats::CHANGE_LOG {
+        if switches_on {
             // A watch that follows the reply would fail on a shard whose log is still off.
             self.nodes.store_on_ring(&map, updated.ring).await;
         }

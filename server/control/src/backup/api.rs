@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_backup::{catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::{formats, rings, v1};
+use coracle_proto::{rings, v1};
 use tokio::time::timeout;
 
 use super::jobs::{self, Creation};
@@ -33,12 +33,6 @@ impl BackupControl {
             return Ok(v1::CreateBackupResponse { backup: Some(retried) });
         }
         let (map, ring) = (self.records.load().await?.map, &valid.settings.ring);
-        if !ring.is_empty() {
-            formats::require(map.active_version, formats::RINGS, "a backup of a ring")?;
-        }
-        if valid.settings.continuous {
-            formats::require(map.active_version, formats::FULLER_RECORDS, "a continuous backup")?;
-        }
         let ring_id = rings::find(&map, ring).map_err(|why| Fault::invalid("ring", why))?;
         let losses = ring::losses(&map, ring);
         // A keyspace that is left out already may have been deleted since.

@@ -202,8 +202,7 @@ impl BackupControl {
         next: &mut DeltaChain,
         fixed: u64,
     ) -> Result<(DeltaName, Written), Fault> {
-        let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let sizes = Sizes::of(map.active_version(), self.uploader.has_small_deltas());
+        let sizes = Sizes::of(self.uploader.has_small_deltas());
         let (from, random) = (next.cursor, self.uploader.salt()[0]);
         let logged = chain::read_after(next).into_keys().collect();
         let arcs = self.changed_arcs(entry, logged, from).await?;

@@ -11,7 +11,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, PartArc, WritePart};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::{NodeId, ShardMap};
+use coracle_proto::shard_map::NodeId;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_storage_env::Mutant;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -55,7 +55,7 @@ impl Parts<'_> {
         expected_bytes: u64,
     ) -> Result<Written, Fault> {
         let map = self.control.map.current().ok_or(RecordsError::NoMap)?;
-        let writers = self.writers(&map)?;
+        let writers = self.writers()?;
         let own = ring::named(&map, &self.entry.settings.ring)?;
         let with_leader = |arc: PartArc| (own.locate(Position(arc.start)).leader, arc);
         let arcs = std::mem::take(&mut whole.arcs).into_iter().map(with_leader).collect();
@@ -88,7 +88,7 @@ impl Parts<'_> {
         Ok(all)
     }
 
-    fn writers(&self, map: &ShardMap) -> Result<Writers, Fault> {
+    fn writers(&self) -> Result<Writers, Fault> {
         let (_, controller) = self.control.identity_store.identity().ok_or(RecordsError::NoMap)?;
         let ring = &self.entry.settings.ring;
         let is_inside = self.control.is_inside(ring) || Mutant::InlinesForeignDelta.enabled();
@@ -98,7 +98,7 @@ impl Parts<'_> {
         let mut healthy = reachable.clone();
         healthy.retain(|node| !failures.contains_key(node));
         if is_inside {
-            return Ok(Writers::choose(controller, &healthy, map.active_version()));
+            return Ok(Writers::choose(controller, &healthy));
         }
         // An outage of the bucket fails them all, and the deltas must go on as soon as it ends.
         let mut oldest_first = reachable;
@@ -195,13 +195,12 @@ fn part_timeout(expected_bytes: u64, sizes: &Sizes) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use coracle_proto::formats;
 
     use super::*;
 
     #[test]
     fn a_part_has_time_for_a_whole_delta_of_a_backlog() {
-        let sizes = Sizes::of(formats::DELTA_PARTS, false);
+        let sizes = Sizes::of(false);
         let seconds = [0, 17, 200, 9_000].map(|mib| part_timeout(mib << 20, &sizes).as_secs());
         assert_eq!(seconds, [20, 20, 200, 256]);
     }

@@ -6,7 +6,6 @@
 
 use coracle_backup::data::FULL_BYTES;
 use coracle_backup::delta::{Change, DeltaName, INLINE_BYTES_MAX};
-use coracle_proto::formats;
 use coracle_raft::clock::HybridTime;
 
 /// Longest time that a delta with changes covers. A backlog is cut into several.
@@ -48,19 +47,13 @@ impl Sizes {
         delta: 256 << 20,
         delta_max: 1 << 30,
     };
-    /// Deltas that the followers of release 0.5.0 hold in memory.
-    const BEFORE_PARTS: Sizes = Sizes { delta: 16 << 20, delta_max: 32 << 20, ..Sizes::LARGE };
     /// For `test.small_deltas`.
     const SMALL: Sizes =
         Sizes { inline_max: 64, file: 512, part: 1 << 10, delta: 64 << 10, delta_max: 256 << 10 };
 
-    /// Returns the sizes for a cluster at this active version.
-    pub(super) fn of(active_version: u32, are_small: bool) -> Sizes {
-        match are_small {
-            true => Sizes::SMALL,
-            false if active_version < formats::DELTA_PARTS => Sizes::BEFORE_PARTS,
-            false => Sizes::LARGE,
-        }
+    /// Returns the usual sizes, or those of `test.small_deltas`.
+    pub(super) fn of(are_small: bool) -> Sizes {
+        if are_small { Sizes::SMALL } else { Sizes::LARGE }
     }
 }
 
@@ -219,15 +212,9 @@ mod tests {
     #[test]
     fn a_huge_version_stays_whole_and_ends_its_delta() {
         let times_ms = [1, 2].into_iter().chain([3; 100]).chain([4]);
-        let (deltas, wasted) = catch_up(times_ms, Sizes::BEFORE_PARTS);
+        let (deltas, wasted) =
+            catch_up(times_ms, Sizes { delta: 16 << 20, delta_max: 32 << 20, ..Sizes::LARGE });
         assert_eq!((deltas[0], wasted), (102, 33));
-    }
-
-    #[test]
-    fn deltas_keep_their_size_until_the_upgrade_is_finalized() {
-        let (deltas, _) = catch_up(1..500, Sizes::of(formats::SHARD_COMMITS, false));
-        assert!(deltas.iter().all(|it| *it <= 32), "{deltas:?}");
-        assert_eq!(Sizes::of(formats::DELTA_PARTS, false), Sizes::LARGE);
     }
 
     #[test]

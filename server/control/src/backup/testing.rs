@@ -24,7 +24,7 @@ pub(crate) fn add_ring(map: &mut v1::ShardMap) {
     let region = |name: &str, voters| {
         vec![v1::RegionReplicas { region: name.to_owned(), voters, read_replicas: 0 }]
     };
-    map.active_version = formats::RINGS;
+    map.active_version = formats::FLOOR;
     for node in &mut map.nodes {
         node.region = if node.id == 1 { "fra" } else { "iad" }.to_owned();
     }

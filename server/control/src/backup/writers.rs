@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use coracle_proto::formats;
 use coracle_proto::peer::PartArc;
 use coracle_proto::shard_map::NodeId;
 
@@ -26,11 +25,9 @@ pub(super) struct Part {
 
 impl Writers {
     /// Chooses among a controller inside the ring and its `healthy` nodes.
-    pub(super) fn choose(controller: NodeId, healthy: &[NodeId], active_version: u32) -> Writers {
+    pub(super) fn choose(controller: NodeId, healthy: &[NodeId]) -> Writers {
         let mut nodes = vec![controller];
-        if active_version >= formats::DELTA_PARTS {
-            nodes.extend(healthy.iter().filter(|node| **node != controller));
-        }
+        nodes.extend(healthy.iter().filter(|node| **node != controller));
         Writers { nodes, may_inline: true }
     }
 
@@ -76,16 +73,15 @@ mod tests {
     use super::*;
 
     /// Returns the node and the number of arcs of each part. The controller is n2.
-    fn divided(leaders: &[u64], wanted: u64, active_version: u32) -> Vec<(u64, usize)> {
+    fn divided(leaders: &[u64], wanted: u64) -> Vec<(u64, usize)> {
         let arc = |(start, node)| (Some(NodeId(node)), PartArc { start, ..PartArc::default() });
         let arcs = (0..).zip(leaders.iter().copied()).map(arc).collect();
-        let writers = Writers::choose(NodeId(2), &[1, 2, 3].map(NodeId), active_version);
+        let writers = Writers::choose(NodeId(2), &[1, 2, 3].map(NodeId));
         writers.divide(arcs, wanted).iter().map(|it| (it.node.0, it.arcs.len())).collect()
     }
 
     #[test]
     fn a_sole_part_stays_on_the_controller_and_several_go_to_their_leaders() {
-        let divided = |leaders: &[u64], wanted| divided(leaders, wanted, formats::DELTA_PARTS);
         assert_eq!(divided(&[], 0), [(2, 0)]);
         assert_eq!(divided(&[3, 1], 1), [(2, 2)]);
         assert_eq!(divided(&[3], 9), [(2, 1)], "an arc has one part");
@@ -93,10 +89,5 @@ mod tests {
         assert_eq!(divided(&[7, 7], 2), [(2, 1), (1, 1)], "their leader is no writer");
         assert_eq!(divided(&[3; 5], 5), [(3, 1), (3, 1), (3, 1), (3, 1), (2, 1)]);
         assert_eq!(divided(&[3; 99], 99).len(), 3 * NODE_PARTS_MAX);
-    }
-
-    #[test]
-    fn only_the_controller_writes_until_the_upgrade_is_finalized() {
-        assert_eq!(divided(&[1, 3], 2, formats::SHARD_COMMITS), [(2, 1), (2, 1)]);
     }
 }

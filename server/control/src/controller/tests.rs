@@ -172,12 +172,7 @@ fn first_map() -> v1::ShardMap {
         shard(2, HALF, 0, vec![voter(21, 3), joining(22)]),
     ];
     let read_replicas = vec![v1::ReadReplicas { learners: 1, ..Default::default() }];
-    v1::ShardMap {
-        active_version: coracle_proto::formats::FLOOR,
-        replicas: 1,
-        read_replicas,
-        ..testing::records(shards.into_iter(), 4).map
-    }
+    v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
 }
 
 /// Starts the uploader of a node that may use no bucket.

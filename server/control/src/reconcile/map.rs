@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{formats, layout, peer, rings, v1};
+use coracle_proto::{formats, peer, rings, v1};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
@@ -106,9 +106,7 @@ impl Controller {
         let moved = |node: &v1::Node| {
             let peer = peer.iter().find(|peer| peer.node == node.id)?;
             // The file of peers has no regions, so an empty one may just be unknown.
-            let is_named =
-                !peer.region.is_empty() && layout::check_region(map, &peer.region).is_ok();
-            let region = if is_named { &peer.region } else { &node.region };
+            let region = if peer.region.is_empty() { &node.region } else { &peer.region };
             let same = peer.address == node.address
                 && peer.peer_address == node.peer_address
                 && peer.http_address == node.http_address

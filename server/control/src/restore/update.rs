@@ -3,7 +3,7 @@
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
-use coracle_proto::{formats, limits, v1};
+use coracle_proto::{limits, v1};
 use v1::{OperationState, RestoreStep, UpdateRestoreRequest};
 
 use super::checks::{
@@ -185,11 +185,10 @@ pub(super) fn stop_imports(
     ctx: Context<'_>,
 ) -> Result<Option<v1::Keyspace>, Fault> {
     let index = check_request(map, restores, request, ctx)?;
-    let has_imports = formats::from_wire(map.active_version) >= formats::RESTORE_IMPORTS;
     let carried: Vec<u64> = map.keyspaces.iter().map(|keyspace| keyspace.fence).collect();
     let keyspace = &mut map.keyspaces[index];
     // No run writes before the closing is confirmed.
-    if !has_imports || restores.may_seem_open(keyspace) {
+    if restores.may_seem_open(keyspace) {
         return Ok(None);
     }
     let closes = |it: &&mut Restore| !it.is_in_place() && it.has_used(keyspace.fence);

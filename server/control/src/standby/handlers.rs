@@ -4,7 +4,7 @@
 use coracle_backup::BucketUrl;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::change_standby_request::Step;
-use coracle_proto::{formats, limits, v1};
+use coracle_proto::{limits, v1};
 use coracle_raft::clock::HybridTime;
 use prost::Message;
 use v1::{ClusterRole, StandbyRecord};
@@ -45,7 +45,6 @@ impl Api<'_> {
         let unknown = || Fault::invalid("step", "the step is missing or unknown to this version");
         let step = step.ok_or_else(unknown)?;
         let before = self.records.load_standby().await?;
-        formats::require(before.0.active_version, formats::FULLER_RECORDS, "a standby")?;
         let mut stored = None;
         let changed = match step {
             Step::Follow(step) => self.begin_following(fence, step).await?,

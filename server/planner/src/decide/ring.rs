@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, SYSTEM_KEYSPACE};
 use coracle_proto::survival::Survival;
-use coracle_proto::{feed_keys, formats, layout, rings, v1};
+use coracle_proto::{feed_keys, layout, rings, v1};
 pub use create::create;
 pub use remove::remove;
 use tokio::time::Instant;
@@ -37,8 +37,6 @@ pub fn set_layout(
     now: Instant,
 ) -> Result<v1::SetRingResponse, Refusal> {
     let map = &mut records.map;
-    formats::require(map.active_version, formats::FULLER_RECORDS, "a layout")
-        .map_err(|fault| (fault.reason, fault.message))?;
     let ring = rings::find(map, &request.ring).map_err(|why| (Reason::InvalidArgument, why))?;
     let options = request.layout.clone().unwrap_or_default();
     let regions = layout::resolve(layout::of(map, ring), &options)
@@ -183,7 +181,6 @@ mod tests {
     /// The meta group and one shard on n1 to n3 in region a; n4 is in b, and n5 in c.
     fn world() -> (RecordSet, ObservedState) {
         let mut records = testing::records((0..2).map(testing::shard), 5);
-        records.map.active_version = formats::FULLER_RECORDS;
         for (node, region) in records.map.nodes.iter_mut().zip("aaabc".chars()) {
             (node.zone, node.region) = (format!("z{}", node.id), region.to_string());
         }
@@ -257,10 +254,6 @@ mod tests {
         let regions = ["a", "b", "c"].map(str::to_owned).to_vec();
         let layout = Some(v1::LayoutOptions { regions, voters: 3, ..Default::default() });
         let request = v1::SetRingRequest { layout, ..Default::default() };
-        let mut old = records.clone();
-        old.map.active_version = 3;
-        let refusal = set_layout(&mut old, &observed, &request, now).unwrap_err();
-        assert_eq!(refusal.0, Reason::Unsupported);
         let preview = set_layout(&mut records, &observed, &request, now).unwrap();
         assert_eq!((preview.copies, preview.bytes), (4, 220));
         assert_eq!(preview.new_regions, ["b", "c"]);

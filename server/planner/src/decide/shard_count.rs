@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::limits::SHARDS_MAX;
-use coracle_proto::{formats, layout, rings, v1};
+use coracle_proto::{layout, rings, v1};
 use tokio::time::Instant;
 use v1::NodeState;
 
@@ -119,7 +119,7 @@ fn needed(
     if asked.is_default {
         return default_count(nodes);
     }
-    let follows = asked.requested >= REQUESTED_MIN && map.active_version >= formats::FULLER_RECORDS;
+    let follows = asked.requested >= REQUESTED_MIN;
     match follows && nodes * PER_NODE_ENOUGH > shards {
         true => (nodes * PER_NODE).min(SHARDS_MAX as u64),
         false => 0,
@@ -238,7 +238,6 @@ mod tests {
 
     fn cluster(requested: u64, nodes: u64) -> RecordSet {
         let mut records = testing::records((0..=requested).map(testing::shard), nodes);
-        records.map.active_version = formats::FULLER_RECORDS;
         records.operations.shards_requested = requested;
         records
     }
@@ -259,8 +258,6 @@ mod tests {
         let mut records = cluster(16, 9);
         records.map.nodes[8].state = NodeState::Decommissioned.into();
         assert_eq!(of(&records), 32);
-        records.map.active_version = 3;
-        assert_eq!(of(&records), 16);
         let mut records = cluster(16, 9);
         records.map.nodes.iter_mut().for_each(|it| it.region = (it.id % 3).to_string());
         let share =

@@ -4,7 +4,7 @@
 
 use coracle_proto::reason::Reason;
 use coracle_proto::rings::{self, DEFAULT};
-use coracle_proto::{formats, v1};
+use coracle_proto::v1;
 use tokio::time::Instant;
 
 use super::planning::{make_plan, moves_of, settings};
@@ -21,9 +21,6 @@ pub fn set_voters(
     voters: u32,
     now: Instant,
 ) -> Result<v1::SetVotersResponse, (Reason, String)> {
-    let what = "changing the number of voters";
-    formats::require(records.map.active_version, formats::FULLER_RECORDS, what)
-        .map_err(|fault| (fault.reason, fault.message))?;
     if ![1, 3, 5].contains(&voters) {
         return Err((
             Reason::InvalidArgument,
@@ -114,7 +111,6 @@ mod tests {
     fn world(nodes: u64) -> (RecordSet, ObservedState, Instant) {
         let (mut records, start) =
             (testing::records((0..2).map(testing::shard), nodes), Instant::now());
-        records.map.active_version = formats::FULLER_RECORDS;
         records.operations.balancing_off = true;
         let observed = ObservedState {
             bytes: [(0, 10), (1, 100)].into(),

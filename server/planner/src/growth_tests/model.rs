@@ -60,7 +60,7 @@ impl Model {
             ..testing::shard(id)
         };
         let mut records = testing::records((0..=3).map(shard), 3);
-        (records.ids.next_shard, records.map.active_version) = (4, formats::FULLER_RECORDS);
+        (records.ids.next_shard, records.map.active_version) = (4, formats::FLOOR);
         (records.operations.shards_requested, records.operations.has_default_shards) = (3, true);
         Model {
             records,

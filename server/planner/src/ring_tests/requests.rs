@@ -44,8 +44,7 @@ fn a_new_ring_forms_in_its_regions_and_changes_no_other_plan() {
 #[test]
 fn an_impossible_ring_is_refused_with_the_next_step() {
     type Change = fn(&mut RecordSet, &mut ObservedState, &mut v1::SetRingRequest);
-    let cases: [(Change, &str); 10] = [
-        (|records, _, _| records.map.active_version = 5, "upgrade finalize"),
+    let cases: [(Change, &str); 9] = [
         (|_, _, it| it.ring = "Canada".to_owned(), "cannot name a ring"),
         (|_, _, it| *it = request("us", "fra"), "coracle ring set us"),
         (|_, _, it| *it = request("ca", "aid"), "the regions are fra, iad"),

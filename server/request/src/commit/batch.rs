@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, RingId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::commit_item::Kind;
-use coracle_proto::{entity, formats, limits, v1};
+use coracle_proto::{entity, limits, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
 use coracle_storage_env::Mutant;
@@ -79,9 +79,8 @@ pub(crate) fn resolve(
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
     limits::check_commit(&request.items)?;
-    check_active(map)?;
     if request.one_shard {
-        check_one_shard(map, &request.items)?;
+        check_one_shard(&request.items)?;
     }
     let id = required_id(request.request_id.as_ref())?;
     let (mut parts, mut places) = (Vec::<Part>::new(), BTreeMap::new());
@@ -91,8 +90,7 @@ pub(crate) fn resolve(
         let keyspace = check_open(map, &item.keyspace, authorized, &id, origin)?;
         check_same_ring(map, first.get_or_insert(keyspace), keyspace)
             .map_err(|it| it.with(metadata::ITEM, index))?;
-        let operation =
-            convert(map, keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
+        let operation = convert(keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
         let (keyspace, position) = (keyspace.id.0, map.position_of(keyspace, &operation.key).0);
         let place = *places.entry(Entity { keyspace, position }).or_insert(parts.len());
         if place == parts.len() {
@@ -129,13 +127,7 @@ fn check_same_ring(map: &ShardMap, first: &Keyspace, other: &Keyspace) -> Result
     Err(Fault::new(Reason::CrossRing, message).with(metadata::KEYSPACE, &other.name))
 }
 
-/// Keeps steps out of the logs until every node can apply them.
-pub(super) fn check_active(map: &ShardMap) -> Result<(), Fault> {
-    formats::require(map.active_version(), formats::FULLER_RECORDS, "a batch over several entities")
-}
-
-fn check_one_shard(map: &ShardMap, items: &[v1::CommitItem]) -> Result<(), Fault> {
-    formats::require(map.active_version(), formats::SHARD_COMMITS, "a batch for one shard")?;
+fn check_one_shard(items: &[v1::CommitItem]) -> Result<(), Fault> {
     match items.iter().position(|item| matches!(item.kind, Some(Kind::RangeCheck(_)))) {
         Some(index) => {
             let message = "a batch for one shard holds no range check: unset one_shard";
@@ -164,7 +156,7 @@ pub(super) fn check_open<'a>(
     Ok(keyspace)
 }
 
-fn convert(map: &ShardMap, keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
+fn convert(keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
     let range = match &item.kind {
         // A decision holds no values, and the home cannot read another shard's history.
         Some(Kind::Operation(v1::Operation {
@@ -173,7 +165,7 @@ fn convert(map: &ShardMap, keyspace: &Keyspace, item: &v1::CommitItem) -> Result
             let message = "a get is valid only in a batch within one entity: use a transaction";
             return Err(Fault::invalid("operation.get", message));
         }
-        Some(Kind::Operation(operation)) => return operation_of(map, operation),
+        Some(Kind::Operation(operation)) => return operation_of(operation),
         Some(Kind::RangeCheck(range)) => range,
         None => {
             let message = "the item's kind is missing or unknown to this version";

@@ -41,9 +41,6 @@ use crate::context::RequestContext;
 use crate::error::{self, ServeError};
 use crate::router::Router;
 
-/// Size of a batch up to which it keeps checks off its home while it prepares: half a second at
-/// 1 Mbit/s. A larger one waits for them afterwards.
-const EARLY_TURN_BYTES_MAX: usize = 64 << 10;
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;
 
@@ -70,7 +67,7 @@ impl Router {
         let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
         // A home that can decide nothing must lock nothing.
         let confirmed = confirm_leadership(group, batch.home().entity(), epoch, deadline).await;
-        let action = one_entry::plan(map, &confirmed.map_err(to_fault)?, &batch);
+        let action = one_entry::plan(&confirmed.map_err(to_fault)?, &batch);
         if action.is_some() {
             // As for a write: a retry must not send all bytes to the followers again.
             let earlier = group.await_earlier_attempt(batch.home().id, deadline).await;
@@ -148,29 +145,22 @@ impl Router {
         trace: Option<TraceContext>,
     ) -> (Attempt, Option<Locked>) {
         self.failpoint(Failpoint::BatchBegun, group).await;
-        let (has_rounds, mut busy) = (self.has_rounds(), self.known_busy(group, batch));
-        if has_rounds && !busy.is_empty() {
+        let mut busy = self.known_busy(group, batch);
+        if !busy.is_empty() {
             return (Attempt::Busy(busy), None);
         }
-        let (home, mut votes, mut _turn) = (batch.home(), ballot.probe().await, None);
+        let (home, mut votes) = (batch.home(), ballot.probe().await);
         if votes.is_empty() {
-            let bytes: usize = batch.parts.iter().map(|part| part.write.size()).sum();
-            if bytes <= EARLY_TURN_BYTES_MAX {
-                _turn = self.outwait_checks(group, home).await;
-            }
             votes = ballot.prepare().await;
-            if bytes > EARLY_TURN_BYTES_MAX && votes.iter().all(Result::is_ok) {
-                self.outwait_checks_briefly(group, home, self.timeouts(0).span).await;
-            }
         }
         let refusals = votes.iter().filter_map(|vote| vote.as_ref().err());
         busy.extend(refusals.filter(|it| it.cause == Cause::Locked).map(|it| it.entity));
         busy.iter().for_each(|entity| self.busy_entities().note(*entity, Demand::Locks));
         // Without a lock, there is nothing to withdraw.
-        if has_rounds && !busy.is_empty() && busy.len() == votes.len() {
+        if !busy.is_empty() && busy.len() == votes.len() {
             return (Attempt::Busy(busy), None);
         }
-        let reply = ballot.meanwhile(self.decide(group, batch, (votes, has_rounds), trace)).await;
+        let reply = ballot.meanwhile(self.decide(group, batch, (votes, true), trace)).await;
         if let Ok(Reply { outcome: Outcome::Locked { entity }, .. }) = reply {
             self.busy_entities().note(entity, Demand::Locks);
             busy.insert(entity);

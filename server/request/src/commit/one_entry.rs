@@ -6,7 +6,6 @@
 //!
 //! Such a batch holds no lock, so it waits for those of others like any write (see `locked`).
 
-use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::ShardMap;
 use coracle_raft::apply::{Outcome, Reply};
@@ -21,8 +20,8 @@ use crate::router::Router;
 
 /// Returns the commit that decides a batch by itself on its home's shard, or `None` if the batch
 /// needs a coordinator.
-pub(super) fn plan(map: &ShardMap, descriptor: &Descriptor, batch: &Batch) -> Option<Action> {
-    if map.active_version() < formats::SHARD_COMMITS || batch.parts.len() == 1 {
+pub(super) fn plan(descriptor: &Descriptor, batch: &Batch) -> Option<Action> {
+    if batch.parts.len() == 1 {
         return None;
     }
     let others = batch.parts[1..].iter().map(|part| &part.write);

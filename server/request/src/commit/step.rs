@@ -21,7 +21,7 @@ use coracle_raft::types::Position;
 use coracle_storage_env::failpoint::Failpoint;
 use tokio::time::{Instant, sleep_until};
 
-use super::batch::{check_active, check_open};
+use super::batch::check_open;
 use super::batch_name;
 use super::step_list::fits_list;
 use crate::context::{Origin, RequestContext};
@@ -68,7 +68,6 @@ pub(super) fn check(
     keyspace: &str,
     origin: Origin,
 ) -> Result<(), Fault> {
-    check_active(map)?;
     if matches!(step.action, Action::Prepare { .. }) {
         check_open(map, keyspace, Some(step.write.keyspace), &step.write.id, origin)?;
     } else if !step.action.is_cleanup() {
@@ -154,10 +153,6 @@ impl Router {
         let deadline = ctx.deadline;
         if !step.action.is_cleanup() {
             self.admit_part(map, group, &step.write, deadline).await?;
-        }
-        if let Action::Prepare { span_ms, .. } = step.action {
-            let left = Duration::from_millis(span_ms).min(ctx.remaining());
-            self.outwait_checks_briefly(group, &step.write, left).await;
         }
         let name = batch_name(step.write.entity(), &step.write.id);
         if step.action == Action::Recall && self.transactions.rounds.lock().contains(&name) {

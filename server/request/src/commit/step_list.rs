@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{NodeId, RingId, ShardId, ShardMap};
-use coracle_proto::{formats, peer};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Action, Change, Step, StepOutcome};
 use coracle_raft::group::Group;
@@ -141,10 +141,7 @@ impl Router {
     fn target_of_list(&self, shard: ShardId) -> Option<RouteTarget> {
         let (map, history) = (self.parts.map.current()?, AttemptHistory::default());
         let status = self.parts.host.group(shard).map(|group| group.brief_status());
-        let target = choose_target(map.shard(shard)?, self.node(), status.as_ref(), &history, 0);
-        // Up to this version, a node may run a release that knows no lists.
-        let may_forward = map.active_version() > formats::FULLER_RECORDS;
-        (may_forward || target == RouteTarget::Local).then_some(target)
+        Some(choose_target(map.shard(shard)?, self.node(), status.as_ref(), &history, 0))
     }
 
     async fn forward_list(
@@ -245,15 +242,12 @@ impl Router {
         }
     }
 
-    /// Returns whether a step must wait for this node's clock or for check locks.
-    fn would_wait(&self, group: &Group, Step { write, action }: &Step) -> bool {
-        match action {
-            Action::Prepare { .. } => self.age_of_checks(group, write).is_some(),
-            _ => {
-                let allowed = HybridTime::at_ms(self.now_ms()).0 + HybridTime::BOUND;
-                action.above() > allowed && action.above() > group.clock()
-            }
-        }
+    /// Returns whether a step must wait for this node's clock.
+    fn would_wait(&self, group: &Group, Step { action, .. }: &Step) -> bool {
+        let allowed = HybridTime::at_ms(self.now_ms()).0 + HybridTime::BOUND;
+        !matches!(action, Action::Prepare { .. })
+            && action.above() > allowed
+            && action.above() > group.clock()
     }
 }
 

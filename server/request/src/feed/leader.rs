@@ -13,7 +13,7 @@ use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{
     KeyspaceId, META_SHARD, NodeId, RingId, SYSTEM_KEYSPACE, ShardId, ShardMap,
 };
-use coracle_proto::{formats, peer, ring, v1};
+use coracle_proto::{peer, ring, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangePage, ChangeQuery, ChangesError, LoggedChange, read_changes};
 use coracle_raft::error::GroupError;
@@ -50,8 +50,6 @@ impl Leader {
 
     /// Fails with `UNSUPPORTED` unless this node may start change logs.
     pub(super) fn check_enabled(&self) -> Result<(), Fault> {
-        let active = self.router.current_map()?.active_version();
-        formats::require(active, formats::CHANGE_LOG, "a watch")?;
         if self.starts_logs {
             return Ok(());
         }
@@ -153,16 +151,12 @@ impl Leader {
         Ok(group)
     }
 
-    /// Starts the change log of a data shard, if the active version allows it.
+    /// Starts the change log of a data shard.
     pub(super) async fn start_log(
         &self,
         group: &Group,
         deadline: Instant,
     ) -> Result<(), ServeError> {
-        if self.router.current_map()?.active_version() < formats::CHANGE_LOG {
-            // Senders check the version too, so this node's map is about to follow.
-            return Err(GroupError::TooStale.into());
-        }
         self.check_enabled()?;
         match timeout_at(deadline, group.start_change_log()).await {
             // Starting is idempotent, so a retry is safe.

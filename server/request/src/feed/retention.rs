@@ -31,7 +31,6 @@ use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
     KEEP_MS_MAX, Progress, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
-use coracle_proto::formats;
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, Shard, ShardId, ShardMap};
@@ -375,7 +374,7 @@ impl Retention {
             }
         };
         let holds = holds_of(&map, ring, &found.all, found.version);
-        let need = self.need_of_backups(&map, ring, &groups, is_for_backup).await;
+        let need = self.need_of_backups(ring, &groups, is_for_backup).await;
         router.holders.0.lock().insert(ring, holders_of(&map, ring, &found.all, &need));
         let mut updates = Vec::new();
         for group in &groups {
@@ -391,15 +390,8 @@ impl Retention {
 
     /// Asks the controller what continuous backups need. Their polls leave holds like those of
     /// watches, so a node whose shards have no hold need not ask.
-    async fn need_of_backups(
-        &self,
-        map: &ShardMap,
-        ring: RingId,
-        groups: &[Arc<Group>],
-        begins: bool,
-    ) -> Need {
-        let may_exist = map.active_version() >= formats::FULLER_RECORDS
-            && (begins || groups.iter().any(|group| !group.holds().is_empty()));
+    async fn need_of_backups(&self, ring: RingId, groups: &[Arc<Group>], begins: bool) -> Need {
+        let may_exist = begins || groups.iter().any(|group| !group.holds().is_empty());
         let Some(ask) = self.ask_backup_cursor.get().filter(|_| may_exist) else {
             return Need::Nothing;
         };

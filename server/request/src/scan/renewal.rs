@@ -135,7 +135,7 @@ async fn renew(
     let is_refusal =
         |reason: &Reason| matches!(reason, Reason::InvalidArgument | Reason::VersionGone);
     let active = router.map().current().map_or(0, |map| map.active_version());
-    if active >= formats::CHANGE_LOG && !errors.iter().any(is_refusal) {
+    if active >= formats::FLOOR && !errors.iter().any(is_refusal) {
         return;
     }
     let (pin, until_ms) = next_pin(*pinned, version, router.now_ms());

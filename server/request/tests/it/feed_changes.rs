@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::formats::{CHANGE_LOG, COUNTER_TTL};
 use coracle_proto::peer::{ChangesRequest, ChangesResponse, PollRequest, PolledShard, ShardCursor};
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -13,7 +12,7 @@ use futures_util::FutureExt;
 use prost::Message;
 use tokio::time::{Instant, timeout};
 
-use crate::service_harness::{Node, Nodes, key_on, put, shard_map, until};
+use crate::service_harness::{Node, Nodes, key_on, put, shard_map};
 
 /// Longer than any step takes, and shorter than the wait of a poll.
 const LONG: Duration = Duration::from_secs(20);
@@ -196,34 +195,5 @@ async fn a_poll_fixes_quiet_shards_and_answers_each_arc_by_itself() {
     let shards = poll(&nodes.one, mixed).await.unwrap();
     assert_eq!(decode_error(&shards[0].error).reason, Reason::NotLeader);
     assert!(shards[1].skipped && shards[1].keys.is_empty() && shards[1].upto >= version);
-    nodes.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn logs_start_only_at_their_active_version() {
-    let nodes = Nodes::start_at(COUNTER_TTL).await;
-    let started = |node: &Node| {
-        node.host.groups().iter().filter(|group| group.change_log_from().is_some()).count()
-    };
-    let before = snapshot(&nodes.one).await;
-    let unlogged = write(&nodes.one, 3, "a").await;
-    let fault = read(&nodes.one, request(3, before)).await.unwrap_err();
-    assert!(fault.reason == Reason::Unsupported && fault.message.contains("upgrade finalize"));
-
-    // A leader follows its own map, whatever the sender knows.
-    let finalized = v1::ShardMap { active_version: CHANGE_LOG, ..shard_map(2) };
-    nodes.one.map.update_from_proto(&finalized).unwrap();
-    until(|| started(&nodes.one) == 2).await;
-    let shards = poll(&nodes.one, poll_request(before)).await.unwrap();
-    assert_eq!(decode_error(&shards[0].error).reason, Reason::TooStale);
-    assert_eq!(started(&nodes.two), 0);
-
-    *nodes.two.source.newer.lock() = Some(finalized);
-    let start = snapshot(&nodes.one).await;
-    assert_eq!(started(&nodes.two), 2);
-    let logged = write(&nodes.one, 3, "b").await;
-    assert_eq!(versions(&read(&nodes.one, request(3, start)).await.unwrap()), [logged]);
-    let gone = read(&nodes.one, request(3, before)).await.unwrap_err();
-    assert_eq!(gone.number(metadata::OLDEST_VERSION), Some(unlogged));
     nodes.stop().await;
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use coracle_proto::feed_keys::{
     PARTITIONS, QUEUES, SUBSCRIPTIONS, SubscriptionKey, subscription_key,
 };
-use coracle_proto::formats::COUNTER_TTL;
 use coracle_proto::queue_keys::QueueKey;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
@@ -226,24 +225,6 @@ async fn has_gap(nodes: &Nodes) -> bool {
     }
     assert_eq!(lags.len(), 1, "{lags:?}");
     lags[0].has_gap
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_cursor_from_before_the_change_logs_is_a_gap() {
-    let nodes = Nodes::start_at(COUNTER_TTL).await;
-    install(&nodes, "rows", v1::ShardMap { active_version: COUNTER_TTL, ..shard_map(2) });
-    subscribe(&nodes).await;
-    nodes.clock.advance(Duration::from_secs(1));
-    for shard in 1..=4 {
-        write(&nodes.one, shard, "not logged").await;
-    }
-    install(&nodes, "rows", shard_map(3));
-    // A snapshot waits for the entries that start the change logs.
-    let logged = nodes.one.feed.snapshots.fix(&[], Instant::now() + MINUTE).await.unwrap();
-    assert!(has_gap(&nodes).await);
-    seek(&nodes.one, logged).await;
-    assert!(!has_gap(&nodes).await);
-    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::formats::{CHANGE_LOG, FULLER_RECORDS, NEWEST, SHARD_COMMITS};
 use coracle_proto::limits::{
     COMMIT_ENTITIES_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX, DELETE_RANGE_KEYS_MAX,
 };
@@ -177,9 +176,9 @@ async fn a_late_copy_of_an_answered_batch_locks_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn steps_share_lists_unless_a_node_may_be_older_and_survive_their_loss() {
-    for (version, lost) in [(NEWEST, 0), (NEWEST, 1), (FULLER_RECORDS, 0)] {
-        let nodes = Nodes::start_at(version).await;
+async fn steps_share_lists_and_survive_their_loss() {
+    for lost in [0, 1] {
+        let nodes = Nodes::start().await;
         nodes.net.lose.store(lost, Ordering::SeqCst);
         let pairs: Vec<(String, String)> = keys_on(1, 8).into_iter().zip(keys_on(3, 8)).collect();
         let transfers = (1..)
@@ -194,9 +193,8 @@ async fn steps_share_lists_unless_a_node_may_be_older_and_survive_their_loss() {
             assert_eq!(nodes.two.value(to).await, Some(format!("{by}")));
         }
         let lists = nodes.net.step_lists.lock().clone();
-        let listed = if version > FULLER_RECORDS { 16 } else { 0 };
-        assert_eq!(lists.iter().sum::<usize>(), listed, "{lists:?}");
-        assert!(lists.len() <= listed / 2, "{lists:?}");
+        assert_eq!(lists.iter().sum::<usize>(), 16, "{lists:?}");
+        assert!(lists.len() <= 8, "{lists:?}");
         nodes.stop().await;
     }
 }
@@ -438,12 +436,7 @@ async fn a_dead_participant_is_unavailable_and_holds_up_other_entities_only_once
 
 #[tokio::test(start_paused = true)]
 async fn overlapping_checks_do_not_starve_a_batch_that_writes() {
-    change_prices_under_checks(SHARD_COMMITS, 2).await;
-    change_prices_under_checks(NEWEST, 0).await;
-}
-
-async fn change_prices_under_checks(version: u32, aborts_max: usize) {
-    let nodes = Nodes::start_at(version).await;
+    let nodes = Nodes::start().await;
     let prices = [key_on(3), key_on(4)];
     for price in &prices {
         nodes.two.put(put(price, "0")).await.unwrap();
@@ -461,19 +454,14 @@ async fn change_prices_under_checks(version: u32, aborts_max: usize) {
     };
     let change_prices = async {
         // The first price is the home, and then a participant like the second.
-        // A large batch waits at its home only after the prepares.
         let large = Some(put_large(&key_on(2)));
         for (home, last) in [(None, None), (Some(add(&key_on(1), 1)), None), (None, large)] {
             let items =
                 home.into_iter().chain(prices.iter().map(|price| add(price, 1))).chain(last);
-            let (request, mut aborts) = (batch(items.collect()), 0);
+            let request = batch(items.collect());
             sleep(Duration::from_secs(1)).await;
             until(|| nodes.two.router.locked_entities() == 2).await;
-            while let Err(fault) = commit(&nodes.one, request.clone()).await {
-                aborts += 1;
-                assert!(aborts <= aborts_max, "{fault}");
-                sleep(Duration::from_millis(330)).await;
-            }
+            commit(&nodes.one, request).await.unwrap();
         }
     };
     let orders = join_all((0..).zip(keys.take(16)).map(order));
@@ -486,13 +474,12 @@ async fn change_prices_under_checks(version: u32, aborts_max: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn batches_that_write_what_the_other_checks_wait_only_briefly() {
-    assert!(write_skew(SHARD_COMMITS).await.contains(&Err(Some(AbortCause::Locked))));
-    let applied = write_skew(NEWEST).await;
+    let applied = write_skew().await;
     assert!(applied.contains(&Ok(true)) && applied.contains(&Ok(false)), "{applied:?}");
 }
 
-async fn write_skew(version: u32) -> [Result<bool, Option<AbortCause>>; 2] {
-    let nodes = Nodes::start_at(version).await;
+async fn write_skew() -> [Result<bool, Option<AbortCause>>; 2] {
+    let nodes = Nodes::start().await;
     // Each batch locks the entity on its home's node at once, and meets the other's lock later.
     nodes.net.step_delay_ms.store(20, Ordering::SeqCst);
     let skew = |[home, checked, written]: [u64; 3]| {
@@ -683,17 +670,6 @@ async fn a_batch_within_a_shard_takes_two_phases_if_its_ranges_have_too_many_key
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_within_a_shard_takes_two_phases_until_the_upgrade_is_finalized() {
-    let nodes = Nodes::start_at(FULLER_RECORDS).await;
-    let request = count_all(&keys_on(2, 2));
-    let fault = commit(&nodes.one, for_one_shard(request.clone())).await.unwrap_err();
-    assert_eq!(fault.reason, Reason::Unsupported);
-    stop_at(&nodes, Failpoint::BatchPrepared, request).await;
-    assert_eq!(nodes.one.router.locked_entities(), 1);
-    nodes.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_batch_for_one_shard_has_many_entities_and_names_a_false_condition() {
     let nodes = Nodes::start().await;
     let keys = keys_on(2, 500);
@@ -759,7 +735,4 @@ async fn requests_that_must_not_reach_a_log_are_refused() {
     let step = nodes.one.execute(Operation::Step(v1::StepRequest::default())).await;
     assert_eq!(step.unwrap_err().reason, Reason::NotAllowed);
     nodes.stop().await;
-    let older = Nodes::start_at(CHANGE_LOG).await;
-    assert_eq!(commit(&older.one, transfer()).await.unwrap_err().reason, Reason::Unsupported);
-    older.stop().await;
 }

@@ -1,13 +1,12 @@
-//! Tests increments that keep a TTL, and the small operations: the active version that they need,
-//! full disks, and request ids.
+//! Tests increments that keep a TTL, and the small operations: full disks and request ids.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::reason::Reason;
+use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::{formats, v1};
 use coracle_server_request::context::RequestContext;
 
 use crate::service_harness::{Nodes, get, key_on, put, shard_map};
@@ -22,60 +21,10 @@ fn write(key: &str, kind: Kind) -> Operation {
     Operation::Write(v1::WriteRequest { operations, ..Default::default() })
 }
 
-fn map_at(epoch: u64, active_version: u32) -> v1::ShardMap {
-    v1::ShardMap { active_version, ..shard_map(epoch) }
-}
-
-#[tokio::test(start_paused = true)]
-async fn node_that_proposes_needs_the_active_version() {
-    let nodes = Nodes::start().await;
-    let key = key_on(3);
-    nodes.one.map.update_from_proto(&map_at(2, formats::COUNTER_TTL)).expect("a valid map");
-    nodes.two.map.update_from_proto(&map_at(2, formats::FIRST)).expect("a valid map");
-    // Node 1 accepts the write and forwards it to node 2.
-    for node in [&nodes.one, &nodes.two] {
-        let fault = node.execute(increment(&key, 60_000)).await.unwrap_err();
-        assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
-        assert!(fault.message.contains("coracle upgrade finalize"), "{fault}");
-    }
-    assert_eq!(nodes.two.value(&key).await, None);
-
-    // A node refreshes its map before it refuses.
-    *nodes.two.source.newer.lock() = Some(map_at(3, formats::COUNTER_TTL));
-    nodes.one.execute(increment(&key, 60_000)).await.unwrap();
-    assert_eq!(nodes.two.value(&key).await.as_deref(), Some("1"));
-    nodes.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn small_operations_need_the_active_version() {
-    let nodes = Nodes::start().await;
-    let if_present = Some(v1::Condition { kind: Some(v1::condition::Kind::IfPresent(true)) });
-    let cases = [
-        (Kind::PutKeepTtl(v1::PutOperation { value: "1".into(), ttl_ms: 0 }), None),
-        (Kind::Touch(Default::default()), None),
-        (Kind::IncrementWithin(Default::default()), None),
-        (Kind::Get(Default::default()), None),
-        (Kind::Check(Default::default()), if_present),
-    ];
-    for (epoch, active) in [(2, formats::CHANGE_LOG), (3, formats::FULLER_RECORDS)] {
-        nodes.one.map.update_from_proto(&map_at(epoch, active)).expect("a valid map");
-        for (kind, condition) in cases.clone() {
-            let operation = v1::Operation { key: key_on(1).into(), condition, kind: Some(kind) };
-            let write = v1::WriteRequest { operations: vec![operation], ..Default::default() };
-            let refusal = nodes.one.execute(Operation::Write(write)).await.err();
-            let expected = (active < formats::FULLER_RECORDS).then_some(Reason::Unsupported);
-            assert_eq!(refusal.map(|fault| fault.reason), expected);
-        }
-    }
-    nodes.stop().await;
-}
-
 #[tokio::test(start_paused = true)]
 async fn counter_keeps_its_expiry_and_needs_disk_space() {
     let nodes = Nodes::start().await;
     let (node, key) = (&nodes.one, key_on(1));
-    node.map.update_from_proto(&map_at(2, formats::COUNTER_TTL)).expect("a valid map");
     let count = async || {
         node.execute(increment(&key, 60_000)).await.unwrap();
         node.get(get(&key)).await.unwrap().entry.unwrap()

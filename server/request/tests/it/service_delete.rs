@@ -519,7 +519,7 @@ async fn unread_stream_holds_no_resources() {
 
 #[tokio::test(start_paused = true)]
 async fn an_open_range_needs_all_once_the_upgrade_is_finalized() {
-    let nodes = Nodes::start_at(coracle_proto::formats::ROUNDS).await;
+    let nodes = Nodes::start_at(coracle_proto::formats::FLOOR).await;
     let unnamed = |start, end| v1::DeleteRangeRequest { all: false, ..range(start, end) };
     begun(&nodes.one, unnamed("", "")).await.unwrap();
     nodes.one.map.update_from_proto(&shard_map(2)).unwrap();

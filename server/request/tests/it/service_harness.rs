@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::formats::{CHANGE_LOG, NEWEST};
+use coracle_proto::formats::NEWEST;
 use coracle_proto::peer::{FeedRequest, StepsRequest, feed_request};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
@@ -549,9 +549,7 @@ async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
         let group = host.create(replica, initial).await.expect("a fresh replica");
         group.initialize([(replica.0, node)].into()).await.expect("the only replica");
         until(|| group.status().state == RaftRole::Leader && group.descriptor().is_some()).await;
-        if map.active_version() >= CHANGE_LOG {
-            group.start_change_log().await.expect("a healthy group");
-        }
+        group.start_change_log().await.expect("a healthy group");
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::formats::{NEWEST, SHARD_COMMITS, TASK_RELEASE};
+use coracle_proto::formats::{NEWEST, TASK_RELEASE};
 use coracle_proto::queue::new_record;
 use coracle_proto::queue_keys::{BODY_BYTES_MAX, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
@@ -369,9 +369,5 @@ async fn mistaken_calls_and_those_before_the_upgrade_are_refused() {
     ] {
         assert_eq!(jobs.call(kind).await.unwrap_err().reason, Reason::InvalidArgument);
     }
-    jobs.nodes.stop().await;
-    let jobs = Jobs::start_at(SHARD_COMMITS).await;
-    let fault = jobs.call(Kind::Take(jobs.request(1))).await.unwrap_err();
-    assert_eq!(fault.reason, Reason::Unsupported);
     jobs.nodes.stop().await;
 }

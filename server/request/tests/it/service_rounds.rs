@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::formats::SHARD_COMMITS;
-use coracle_proto::reason::{AbortCause, Reason};
+use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
@@ -207,15 +206,5 @@ async fn the_lock_of_a_round_without_a_coordinator_ends_long_before_its_deadline
     assert_eq!(group.locks().len(), 1);
     nodes.clock.advance(Duration::from_secs(2));
     unlocked(&nodes).await;
-    nodes.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn rivals_are_aborted_until_the_upgrade_is_finalized() {
-    let nodes = Nodes::start_at(SHARD_COMMITS).await;
-    let answers = join_all((0..8).map(|_| commit(&nodes.one, transfer()))).await;
-    let aborts = Vec::from_iter(answers.into_iter().filter_map(|it| it.err()?.abort_cause()));
-    assert_eq!(aborts, [AbortCause::Locked; 7]);
-    assert_eq!(nodes.one.metrics.transaction_rounds.get(), 0);
     nodes.stop().await;
 }

@@ -2,8 +2,7 @@
 
 use coracle_proto::credentials::Bundle;
 use coracle_proto::limits::{ISSUERS_MAX, POLICY_BYTES_MAX};
-use coracle_proto::reason::Fault;
-use coracle_proto::{formats, v1};
+use coracle_proto::v1;
 use rustls::RootCertStore;
 
 use super::keys::{JWKS_BYTES_MAX, KeySet, Unusable};
@@ -41,15 +40,6 @@ pub fn check_issuer(issuer: &v1::Issuer) -> Result<(), String> {
         ));
     }
     check_settings(issuer).map_err(|cause| format!("issuer {name}: {cause}"))
-}
-
-/// Refuses the settings that a node would ignore, and a controller drop, at `active_version`.
-pub fn check_issuer_version(issuer: &v1::Issuer, active_version: u32) -> Result<(), Fault> {
-    if issuer.audience_claim.is_empty() && issuer.jwks_url.is_empty() {
-        return Ok(());
-    }
-    let what = "an issuer with --audience-claim or --jwks-url";
-    formats::require(active_version, formats::FULLER_RECORDS, what)
 }
 
 fn check_settings(issuer: &v1::Issuer) -> Result<(), String> {

@@ -4,10 +4,8 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use coracle_proto::limits::{PRINCIPAL_BYTES_MAX, TOKEN_BYTES_MAX};
-use coracle_proto::{formats, v1};
-use coracle_server_security::jwt::{
-    Claims, JwtError, Verifier, check_issuer, check_issuer_version,
-};
+use coracle_proto::v1;
+use coracle_server_security::jwt::{Claims, JwtError, Verifier, check_issuer};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -208,12 +206,9 @@ fn a_token_may_list_200_groups() {
 }
 
 #[test]
-fn another_claim_may_replace_aud_once_all_nodes_know_it() {
+fn another_claim_may_replace_aud() {
     let key = Signer::ed25519();
     let cognito = v1::Issuer { audience_claim: "client_id".to_owned(), ..issuer(&[key.jwk("a")]) };
-    assert!(check_issuer_version(&cognito, formats::FULLER_RECORDS - 1).is_err());
-    assert_eq!(check_issuer_version(&cognito, formats::FULLER_RECORDS), Ok(()));
-    assert_eq!(check_issuer_version(&issuer(&[]), formats::FIRST), Ok(()));
 
     let verifier = Verifier::new(&[cognito]);
     let verify = |changes| verifier.verify(&key.sign(&header(), &with(payload(), changes)), NOW_MS);

@@ -146,23 +146,20 @@ async fn replacing_makes_a_keyspace_with_keys_equal_to_the_backup() {
 }
 
 #[tokio::test]
-async fn filling_and_replacing_send_batches_once_an_upgrade_is_finalized() {
+async fn filling_and_replacing_send_batches() {
     // Each of ten files has three records. Replacing first tries them as absent keys.
-    for (version, method, fills, replaces) in [(5, "commit", 10, 20), (4, "put", 30, 60)] {
-        let cluster = FakeCluster::shape().shards(1).start();
-        cluster.set_active_version(version);
-        let fixture = Fixture::on(cluster).await;
-        for (hour, value, flags, writes) in [(1, "a", "", fills), (2, "b", "--replace", replaces)] {
-            fixture.add_base(hour, users(30, value));
-            let summary = fixture.restore(&format!("-k users {flags}")).await.unwrap();
-            assert_eq!(summary.counts.restored, 30);
-            let requests = fixture.cluster.take_requests().into_iter();
-            let sent: Vec<_> =
-                requests.filter(|it| it.request_id.is_some()).map(|it| it.method).collect();
-            assert_eq!(sent, vec![method; writes], "{flags}");
-            let values: Vec<String> = fixture.contents("users").await.into_values().collect();
-            assert_eq!(values, [value; 30]);
-        }
+    let cluster = FakeCluster::shape().shards(1).start();
+    let fixture = Fixture::on(cluster).await;
+    for (hour, value, flags, writes) in [(1, "a", "", 10), (2, "b", "--replace", 20)] {
+        fixture.add_base(hour, users(30, value));
+        let summary = fixture.restore(&format!("-k users {flags}")).await.unwrap();
+        assert_eq!(summary.counts.restored, 30);
+        let requests = fixture.cluster.take_requests().into_iter();
+        let sent: Vec<_> =
+            requests.filter(|it| it.request_id.is_some()).map(|it| it.method).collect();
+        assert_eq!(sent, vec!["commit"; writes], "{flags}");
+        let values: Vec<String> = fixture.contents("users").await.into_values().collect();
+        assert_eq!(values, [value; 30]);
     }
 }
 

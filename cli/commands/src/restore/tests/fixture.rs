@@ -78,7 +78,7 @@ pub(super) struct Fixture {
     pub(super) begun: Cell<u64>,
     /// Whether the next bases place records by their positions, instead of in turn.
     pub(super) has_real_arcs: Cell<bool>,
-    /// `None` for a cluster whose active version has no loads.
+    /// `None` makes the command write each record itself, as under a very low rate.
     pub(super) loads: Option<Arc<FakeLoads>>,
     interrupt: Notify,
 }
@@ -372,8 +372,8 @@ impl Control for Fixture {
         Ok(())
     }
 
-    async fn has_loads(&self) -> Result<bool, Failure> {
-        Ok(self.loads.is_some())
+    fn has_loads(&self) -> bool {
+        self.loads.is_some()
     }
 
     fn cluster(&self) -> Arc<dyn Cluster> {

@@ -7,13 +7,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use coracle_client::{Client, Error, ErrorKind, Event, Operation};
-use coracle_proto::formats;
+use coracle_client::{Client, Error, Event, Operation};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
-use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::queue_service_client::QueueServiceClient;
-use coracle_proto::v1::{FinalizeUpgradeRequest, RequestId, TakeRequest, WatchRequest};
+use coracle_proto::v1::{FinalizeUpgradeRequest, RequestId, TakeRequest};
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -55,48 +53,18 @@ pub(super) async fn check_finalize_is_refused(
     Ok(())
 }
 
-/// Checks that the new node `at` refuses a watch, and names the remedy.
-pub(super) async fn check_watch_is_refused(
-    testbed: &Testbed<OldProgram>,
-    at: usize,
-) -> Result<(), String> {
-    let mut feed = FeedServiceClient::new(connect(testbed, at).await?);
-    let first = async {
-        let requests = futures_util::stream::iter([WatchRequest::default()]);
-        let mut responses = feed.watch(requests).await?.into_inner();
-        responses.message().await
-    };
-    let first = timeout(TIMEOUT, first).await.map_err(|_| "a watch gets no answer")?;
-    let fault = Fault::from_status(&first.err().ok_or("a watch opens before finalizing")?);
-    match is_gated(&fault) {
-        true => Ok(()),
-        false => Err(format!("a watch is refused without the remedy: {fault}")),
-    }
-}
-
-/// Checks that the new node `at` refuses a take and names the remedy, unless the `active` version
-/// has the calls of queues. The client's worker must get its task either way.
-pub(super) async fn check_queue(
-    testbed: &Testbed<OldProgram>,
-    at: usize,
-    active: u32,
-) -> Result<(), String> {
+/// Checks that the new node `at` serves a take, and that the client's worker gets its task.
+pub(super) async fn check_queue(testbed: &Testbed<OldProgram>, at: usize) -> Result<(), String> {
     let (queue, text) = (testbed.cluster.client().queue(QUEUE), |error: Error| error.to_string());
     queue.create().await.map_err(text)?;
     let mut service = QueueServiceClient::new(connect(testbed, at).await?);
-    // The keyspace and the active version reach the node with the shard map.
-    until("a take follows the active version", TIMEOUT, async || {
+    // The keyspace reaches the node with the shard map.
+    until("a take is served", TIMEOUT, async || {
         let birth = testbed.cluster.client().keyspace("default").server_time_ms().unwrap_or(0);
         let request_id =
             Some(RequestId { client: birth, sequence: 1, birth, lowest_unanswered: 1 });
         let take = TakeRequest { queue: QUEUE.into(), request_id, ..Default::default() };
-        let taken = service.take(take).await;
-        let is_served = active >= formats::QUEUE_CALLS;
-        match taken.map_err(|status| Fault::from_status(&status)) {
-            Ok(_) if is_served => Ok(()),
-            Err(fault) if !is_served && is_gated(&fault) => Ok(()),
-            other => Err(format!("at the active version {active}, it gets {other:?}")),
-        }
+        service.take(take).await.map(drop).map_err(|status| status.to_string())
     })
     .await?;
     let id = queue.push("task").await.map_err(text)?;
@@ -105,27 +73,16 @@ pub(super) async fn check_queue(
     task.done().await.map_err(text)?.then_some(()).ok_or_else(|| "a lease is lost".to_owned())
 }
 
-fn is_gated(fault: &Fault) -> bool {
-    fault.reason == Reason::Unsupported && fault.message.contains("upgrade finalize")
-}
-
-/// Finalizes with the operator's command, and checks that what was refused then works.
+/// Finalizes with the operator's command, and checks that the cluster still serves.
 pub(super) async fn finalize(testbed: &Testbed<OldProgram>) -> Result<(), String> {
     testbed.operator.run("upgrade finalize --yes").await?;
     check_watch_works(testbed.cluster.client()).await?;
-    check_queue(testbed, N1, formats::NEWEST).await?;
-    until("batches take one entry", TIMEOUT, async || {
-        check_batches(testbed.cluster.client(), formats::NEWEST).await
-    })
-    .await
+    check_queue(testbed, N1).await?;
+    check_batches(testbed.cluster.client()).await
 }
 
-/// Checks that batches across shards and within one are applied whole, and that a batch for one
-/// shard is refused unless the `active` version has its format.
-pub(super) async fn check_batches(client: &Client, active: u32) -> Result<(), String> {
-    if active < formats::FULLER_RECORDS {
-        return Ok(());
-    }
+/// Checks that batches across shards and within one are applied whole.
+pub(super) async fn check_batches(client: &Client) -> Result<(), String> {
     let keyspace = client.keyspace("default");
     let spread: Vec<String> = (0..BATCH_KEYS).map(|n| format!("batched-{n}")).collect();
     let neighbours = |key: &String| -> Vec<String> {
@@ -136,12 +93,8 @@ pub(super) async fn check_batches(client: &Client, active: u32) -> Result<(), St
     for (keys, one_shard) in [(&spread, false), (&near, false), (&near, true)] {
         let batch = keyspace.batch(keys.iter().map(|key| Operation::put(key.clone(), "")));
         let batch = if one_shard { batch.one_shard() } else { batch };
-        let is_allowed = !one_shard || active >= formats::SHARD_COMMITS;
-        let version = match batch.timeout(TIMEOUT).await {
-            Ok(outcome) if is_allowed => outcome.applied.ok_or("a batch is not applied")?,
-            Err(error) if !is_allowed && error.kind() == ErrorKind::Unsupported => continue,
-            other => return Err(format!("a batch at the active version {active} gets {other:?}")),
-        };
+        let outcome = batch.timeout(TIMEOUT).await.map_err(|error| error.to_string())?;
+        let version = outcome.applied.ok_or("a batch is not applied")?;
         let found = keyspace.multi_get(keys.clone()).await.map_err(|error| error.to_string())?;
         if found.iter().any(|entry| entry.as_ref().map(|it| it.version) != Some(version)) {
             return Err(format!("a batch at {version} has left {found:?}"));

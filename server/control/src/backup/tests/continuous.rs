@@ -11,7 +11,7 @@ use coracle_backup::delta::{Change, Series};
 use coracle_backup::{BucketUrl, Buckets, Keys};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_RING_ID, RingId};
-use coracle_proto::{formats, peer, v1};
+use coracle_proto::{peer, v1};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::testing::WallClock;
 use futures_util::FutureExt;
@@ -93,10 +93,9 @@ pub(super) fn continuous(name: &str) -> v1::BackupSettings {
     v1::BackupSettings { name: name.to_owned(), continuous: true, ..single() }
 }
 
-/// Raises the active version, and creates the keyspace.
+/// Creates the keyspace.
 pub(super) async fn finalize(controller: &Leader) {
     let changed = controller.records.change(|map, _| {
-        map.active_version = formats::FULLER_RECORDS;
         let kind = Some(v1::entity_rule::Kind::Whole(v1::WholeKey {}));
         let entity_rule = Some(v1::EntityRule { kind });
         map.keyspaces.push(v1::Keyspace { entity_rule, ..keyspace(USERS, "users") });
@@ -311,11 +310,10 @@ async fn dropped_changes_are_a_gap_until_the_base_that_they_start() {
 }
 
 #[tokio::test]
-async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request() {
+async fn deltas_need_a_free_place_and_end_only_on_request() {
     let (controller, _nodes) = start().await;
     let refusal =
         async |name: &str| create(&controller, continuous(name)).await.unwrap_err().reason;
-    assert_eq!(refusal("main").await, Reason::Unsupported);
     finalize(&controller).await;
     for name in ["main", "second"] {
         let id = create(&controller, continuous(name)).await.unwrap().id;

@@ -173,7 +173,7 @@ async fn check_files(nodes: &Nodes, shards: &Shards, files: Vec<ChangeFile>, to:
 async fn a_backlog_on_many_shards_is_read_once_although_a_node_refuses_its_parts() {
     let (controller, nodes, feed) = backed_up().await;
     let finalize = controller.records.change(|map, _| {
-        map.active_version = formats::DELTA_PARTS;
+        map.active_version = formats::FLOOR;
         Ok(true)
     });
     finalize.await.unwrap();

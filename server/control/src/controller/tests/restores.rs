@@ -87,13 +87,9 @@ impl DataPlane for Cluster {
 
 /// Starts a cluster that continues another one, and has the open keyspace `default`.
 async fn start_cluster() -> (Leader, Arc<Cluster>) {
-    start_cluster_at(first_map().active_version).await
-}
-
-async fn start_cluster_at(active_version: u32) -> (Leader, Arc<Cluster>) {
     let keyspaces = vec![v1::Keyspace { id: 1, ..keyspace("default") }];
     let continues = "lost".to_owned();
-    let map = v1::ShardMap { keyspaces, continues, active_version, ..first_map() };
+    let map = v1::ShardMap { keyspaces, continues, ..first_map() };
     let cluster = Arc::new(Cluster::default());
     let (controller, _) = start_with(map, cluster.clone()).await;
     controller.plane.set_data_plane(cluster.clone());
@@ -256,7 +252,7 @@ async fn refusing_node_prevents_closing_but_not_opening() {
 
 #[tokio::test]
 async fn half_filled_keyspace_opens_only_above_its_imports() {
-    let (controller, cluster) = start_cluster_at(coracle_proto::formats::RESTORE_IMPORTS).await;
+    let (controller, cluster) = start_cluster().await;
     let set_closed = async |closed: bool| {
         let request = v1::SetKeyspaceClosedRequest { name: "default".to_owned(), closed };
         send::<v1::SetKeyspaceClosedResponse>(&controller, call(Call::SetClosed, &request)).await

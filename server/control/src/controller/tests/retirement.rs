@@ -1,7 +1,6 @@
 //! Tests what a real controller refuses before a promotion, and once its cluster is retired.
 
 use bytes::Bytes;
-use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason};
 use peer::access_call::Kind as Call;
 use v1::ClusterRole;
@@ -31,8 +30,8 @@ impl ScriptedPeers for Certified {
 }
 
 async fn start_standby() -> Leader {
-    let (role, active_version) = (ClusterRole::Standby.into(), formats::FULLER_RECORDS);
-    let map = v1::ShardMap { role, active_version, ..first_map() };
+    let role = ClusterRole::Standby.into();
+    let map = v1::ShardMap { role, ..first_map() };
     let (controller, _) = start_with(map.clone(), Arc::new(Certified)).await;
     controller.map.update_from_proto(&map).expect("a valid map");
     controller

@@ -1,6 +1,5 @@
 //! Tests what becomes of a controller when its term ends.
 
-use coracle_proto::formats;
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::FutureExt;
 
@@ -84,7 +83,7 @@ impl ScriptedPeers for Slotted {
 
 #[tokio::test]
 async fn a_size_is_accepted_before_the_first_poll_of_a_term() {
-    let map = v1::ShardMap { active_version: formats::FULLER_RECORDS, ..first_map() };
+    let map = first_map();
     let (controller, _) = start_with(map.clone(), Arc::new(Slotted)).await;
     controller.map.update_from_proto(&map).expect("a valid map");
     controller.plane.report_slot(SlotReport { slot: 0, cpu_permille: Arc::new(|| None) });

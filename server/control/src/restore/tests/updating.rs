@@ -163,7 +163,6 @@ fn opening_or_deleting_a_keyspace_ends_its_restore() {
 #[test]
 fn a_keyspace_whose_opening_has_failed_stays_known_while_many_others_open() {
     let mut world = World::new();
-    world.records.map.active_version = coracle_proto::formats::RESTORE_IMPORTS;
     let others: Vec<String> = (0..40).map(|number| format!("other{number}")).collect();
     let names: Vec<&str> = ["users"].into_iter().chain(others.iter().map(String::as_str)).collect();
     world.begin(&request(&names, 5)).unwrap();

@@ -116,7 +116,6 @@ fn shards_that_were_split_for_nodes_merge_when_these_have_left() {
     let node = |id| v1::Node { id, state: v1::NodeState::Active.into(), ..Default::default() };
     records.map.shards = (0..=24).map(shard).collect();
     records.map.nodes = (1..=6).map(node).collect();
-    records.map.active_version = coracle_proto::formats::FULLER_RECORDS;
     records.operations.shards_requested = 16;
     observed.bytes = (0..=24).map(|shard| (shard, shard << 10)).collect();
     observed.reported_at = (1..=6).map(|node| (node, now)).collect();

@@ -51,7 +51,6 @@ fn shards_are_split_for_nodes_unless_few_were_requested() {
     for (requested, is_split) in [(SHARDS, false), (16, true)] {
         let (mut records, mut observed, now) = world();
         records.map.nodes = testing::records(std::iter::empty(), 7).map.nodes;
-        records.map.active_version = coracle_proto::formats::FULLER_RECORDS;
         records.operations.shards_requested = requested;
         observed.reported_at.extend((4..=7).map(|node| (node, now)));
         let next = first_choice(&mut AutoSplit::default(), (&records, &observed), now, 100);

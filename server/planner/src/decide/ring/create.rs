@@ -5,7 +5,7 @@ use coracle_proto::limits::{RINGS_MAX, SHARDS_MAX};
 use coracle_proto::reason::Reason;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{feed_keys, formats, layout, peer, rings, v1};
+use coracle_proto::{feed_keys, layout, peer, rings, v1};
 
 use super::{OWN_KEYSPACES, Refusal, entry, survives_region};
 use crate::decide::planning::{placed_as, settings};
@@ -24,8 +24,6 @@ pub fn create(
 ) -> Result<v1::SetRingResponse, Refusal> {
     let (map, name) = (&records.map, &request.ring);
     let (invalid, conflict) = (|why| (Reason::InvalidArgument, why), |why| (Reason::Conflict, why));
-    formats::require(map.active_version, formats::RINGS, "a second ring")
-        .map_err(|fault| (fault.reason, fault.message))?;
     rings::check_name(name).map_err(invalid)?;
     let regions =
         layout::resolve(&[], &request.layout.clone().unwrap_or_default()).map_err(invalid)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_proto::limits::NODES_MAX;
 use coracle_proto::peer::ScaleRecord;
 use coracle_proto::reason::Reason;
-use coracle_proto::{formats, v1};
+use coracle_proto::v1;
 
 use super::slots::{self, Members, TOLERANCE_DIVISOR};
 use super::{Inputs, decide_region, membership, shrink};
@@ -19,8 +19,6 @@ pub fn set_size(
     request: &v1::SetScaleRequest,
     inputs: Inputs<'_>,
 ) -> Result<v1::SetScaleResponse, Refusal> {
-    formats::require(records.map.active_version, formats::FULLER_RECORDS, "scaling")
-        .map_err(|fault| (fault.reason, fault.message))?;
     let (region, min, max) = (region_of(records, &request.region)?, request.min, request.max);
     let (map, scales) = (&records.map, &records.operations.scales);
     let has_node_there = |it: &ScaleRecord| membership::regions(map, it).contains(region.as_str());

@@ -1,6 +1,5 @@
 //! Tests the decisions about the size, in examples and in random histories.
 
-use coracle_proto::formats::FULLER_RECORDS;
 use coracle_proto::peer::ScaleQuery;
 use coracle_proto::reason::Reason;
 use v1::NodeState::{self, Active, Decommissioned, Decommissioning};
@@ -27,7 +26,6 @@ struct World {
 impl World {
     fn new(nodes: u64) -> World {
         let mut records = testing::records((0..3).map(testing::shard), nodes);
-        records.map.active_version = FULLER_RECORDS;
         for (shard, first) in records.map.shards.iter_mut().zip([0, 3, 6]) {
             shard.replicas.iter_mut().for_each(|it| it.node += first % nodes);
         }
@@ -306,7 +304,6 @@ fn unsafe_sizes_are_refused() {
     assert!(refusal(3, with_readers).contains("needs 4 nodes"));
     assert!(refusal(9, |world| world.observed.scale.slots.clear()).contains("node.slot"));
     assert!(refusal(9, |world| _ = world.observed.scale.slots.insert(6, 0)).contains("shares"));
-    assert!(refusal(9, |world| world.records.map.active_version = 3).contains("version"));
 }
 
 #[test]
