@@ -79,9 +79,6 @@ func (c *Client) CacheWithoutWatch() {
 	c.cluster.cache.keyspaces[c.keyspace] = &watched{slots: map[string]*slot{}, isOpen: true}
 }
 
-// UseOwnMoves makes the queue work as on a cluster whose nodes do not hand out tasks.
-func (q *Queue) UseOwnMoves() { q.search.isForced = true }
-
 // KnowQueue spares the next pushes the read that finds their queue.
 func (c *Client) KnowQueue(keyspace, name string) {
 	if queue := (place{keyspace, name}); !c.cluster.queues.has(queue) {

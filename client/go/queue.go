@@ -25,8 +25,6 @@ import (
 
 const (
 	queuesKeyspace = "queues"
-	// queueCallsVersion is the active version from which nodes hand out tasks.
-	queueCallsVersion = 6
 	// releaseVersion is the active version from which nodes take a task back.
 	releaseVersion = 7
 	// reasonBytesMax limits the reason that a dead task keeps.
@@ -84,7 +82,6 @@ type Queue struct {
 	client  *Client                // Of a keyspace in the queue's ring.
 	located atomic.Pointer[Client] // See store.
 	name    string
-	search  search
 }
 
 // Task is a taken task. Unless it is done in time, it comes again. Its methods fail with
@@ -104,7 +101,6 @@ type hold struct {
 	mu         sync.Mutex // Held during each call.
 	isAnswered bool       // The task has been finished or failed.
 	receipt    []byte
-	stored     *storedTask // Instead of a receipt, if this client has moved the task itself.
 }
 
 // Queue returns the queue with this name, which is 1 to 64 of a-z, 0-9, _ and -. In a cluster with
@@ -329,10 +325,6 @@ func (q *Queue) lease() time.Duration {
 	return max(cmp.Or(q.VisibilityTimeout, 30*time.Second), time.Millisecond)
 }
 
-func (q *Queue) hasCalls() bool {
-	return q.client.cluster.routes.Load().GetActiveVersion() >= queueCallsVersion && !q.search.isForced
-}
-
 // take takes up to count due tasks.
 func (q *Queue) take(ctx context.Context, count int) ([]*Task, error) {
 	if err := checkName("queue", q.name, 64); err != nil {
@@ -344,17 +336,8 @@ func (q *Queue) take(ctx context.Context, count int) ([]*Task, error) {
 	if err := q.locate(ctx); err != nil {
 		return nil, err
 	}
-	if q.hasCalls() {
-		// A node may learn of a finished upgrade later than this client.
-		if tasks, err := q.takeByCall(ctx, count); !errors.Is(err, Unsupported) {
-			return tasks, explainQueue(err)
-		}
-	}
-	task, err := q.takeByMove(ctx)
-	if task == nil {
-		return nil, explainQueue(err)
-	}
-	return []*Task{task}, nil
+	tasks, err := q.takeByCall(ctx, count)
+	return tasks, explainQueue(err)
 }
 
 func (q *Queue) takeByCall(ctx context.Context, count int) (tasks []*Task, err error) {
@@ -395,7 +378,7 @@ func (q *Queue) wait(ctx context.Context) {
 	c.watches.Add(1) // An idle client would be slow to learn of a new leader.
 	defer c.watches.Add(-1)
 	pause := pollInterval
-	for q.hasCalls() {
+	for {
 		began := time.Now()
 		isDue, err := q.waitAtLeader(ctx)
 		if isDue {
@@ -440,23 +423,15 @@ func (q *Queue) waitAtLeader(ctx context.Context) (isDue bool, err error) {
 	return false, nil
 }
 
-// change sends an extension or an answer with the task's receipt, or else calls move.
-func (t *Task) change(
-	ctx context.Context, name string, request *v1.QueueRequest, id **v1.RequestId,
-	move func(*storedTask) error,
-) (err error) {
+// change sends an extension or an answer with the task's receipt.
+func (t *Task) change(ctx context.Context, name string, request *v1.QueueRequest, id **v1.RequestId) error {
 	h := t.hold
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.stored != nil {
-		err = move(h.stored)
-	} else {
-		var response *v1.QueueResponse
-		response, err = t.queue.send(ctx, &call{span: Span{name, t.queue.store().keyspace, 1}}, request, id)
-		if err == nil && !response.GetApplied() {
-			err = refusal(ConditionFailed, "task %s is no longer held: its lease has ended, or it "+
-				"has been answered or purged", t.ID)
-		}
+	response, err := t.queue.send(ctx, &call{span: Span{name, t.queue.store().keyspace, 1}}, request, id)
+	if err == nil && !response.GetApplied() {
+		err = refusal(ConditionFailed, "task %s is no longer held: its lease has ended, or it "+
+			"has been answered or purged", t.ID)
 	}
 	h.isAnswered = h.isAnswered || err == nil && request.GetExtend() == nil
 	return err
@@ -474,19 +449,14 @@ func (t *Task) Extend(ctx context.Context, timeout time.Duration) error {
 	extend := &v1.ExtendRequest{Queue: t.queue.name, Receipt: t.hold.receipt, LeaseMs: max(millis(timeout), 1)}
 	extend.Keyspace = t.queue.wireKeyspace()
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Extend{Extend: extend}}
-	return t.change(ctx, "extend", request, &extend.RequestId, func(s *storedTask) error {
-		return s.postpone(ctx, &call{}, timeout)
-	})
+	return t.change(ctx, "extend", request, &extend.RequestId)
 }
 
 // Done deletes the task.
 func (t *Task) Done(ctx context.Context) error {
 	finish := &v1.FinishRequest{Queue: t.queue.name, Keyspace: t.queue.wireKeyspace(), Receipt: t.hold.receipt}
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Finish{Finish: finish}}
-	return t.change(ctx, "finish", request, &finish.RequestId, func(s *storedTask) error {
-		_, err := t.queue.store().Delete(ctx, s.key, IfVersion(s.version))
-		return err
-	})
+	return t.change(ctx, "finish", request, &finish.RequestId)
 }
 
 // Fail is [Task.RetryAfter] with the queue's backoff.
@@ -524,15 +494,5 @@ func (t *Task) fail(ctx context.Context, delay time.Duration, fail *v1.FailReque
 	fail.Queue, fail.Receipt, fail.DelayMs = t.queue.name, t.hold.receipt, proto.Uint64(millis(delay))
 	fail.Keyspace = t.queue.wireKeyspace()
 	request := &v1.QueueRequest{Kind: &v1.QueueRequest_Fail{Fail: fail}}
-	return t.change(ctx, "fail", request, &fail.RequestId, func(s *storedTask) error {
-		if s.record.TakenMs = 0; fail.Release {
-			s.record.Attempts = t.Attempt - 1
-		} else if s.isUsedUp() {
-			if len(s.record.Body) <= bodyBytesMax { // A dead letter may fill its value.
-				s.record.Reason = fail.Reason
-			}
-			return s.bury(ctx)
-		}
-		return s.postpone(ctx, &call{}, delay)
-	})
+	return t.change(ctx, "fail", request, &fail.RequestId)
 }

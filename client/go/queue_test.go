@@ -1,4 +1,4 @@
-// Checks queues and their workers, with the nodes' calls and with the client's own moves.
+// Checks queues and their workers.
 
 package coracle_test
 
@@ -59,17 +59,12 @@ func TestQueues(t *testing.T) {
 		"stop": testAStop, "bad": testBadTasks, "long": testLongWork, "loss": testALostLease,
 		"missing": testAMissingQueue,
 	} {
-		for _, way := range []string{"calls", "moves"} {
-			name := name + "-" + way
-			t.Run(name, func(t *testing.T) {
-				kv := node.Connect(patient)
-				queue := kv.Queue(name)
-				if check(queue.Create(ctx)); way == "moves" {
-					queue.UseOwnMoves()
-				}
-				test(t, queue, site{name, kv.Keyspace("queues"), node})
-			})
-		}
+		t.Run(name, func(t *testing.T) {
+			kv := node.Connect(patient)
+			queue := kv.Queue(name)
+			check(queue.Create(ctx))
+			test(t, queue, site{name, kv.Keyspace("queues"), node})
+		})
 	}
 }
 

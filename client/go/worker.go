@@ -93,7 +93,7 @@ func (q *Queue) Work(ctx context.Context, options WorkOptions, handle func(conte
 			sleep(ctx, rand.N(waitlessPause))
 		case err != nil:
 			failure = err
-		case len(tasks) > 0 && (running == slots || options.Drain || !q.hasCalls()):
+		case len(tasks) > 0 && (running == slots || options.Drain):
 		case !options.Drain:
 			q.wait(ctx)
 		case running == 0:

@@ -39,7 +39,6 @@ pub use task::{Task, TaskId};
 pub use worker::{Answer, Interruption};
 pub use worker::{TakenTask, Worker};
 
-use own_moves::OwnMoves;
 use task::Tasks;
 
 /// Dead tasks that [`Queue::retry_all_dead`] reads and moves at a time: 8 MiB of full bodies.
@@ -55,9 +54,6 @@ pub struct Queue {
     name: Arc<str>,
     visibility_timeout: Duration,
     retries: Retries,
-    /// See [`Queue::with_own_moves`].
-    avoids_calls: bool,
-    own_moves: Arc<OwnMoves>,
     /// Whether the last take got all that it asked for, so that the next need not wait first.
     has_backlog: Arc<AtomicBool>,
 }
@@ -130,8 +126,6 @@ impl Keyspace {
             name: Arc::from(name.into()),
             visibility_timeout: Duration::from_millis(LEASE_MS_DEFAULT),
             retries: Retries::OF_TASKS,
-            avoids_calls: false,
-            own_moves: Arc::default(),
             has_backlog: Arc::default(),
         }
     }
@@ -157,14 +151,6 @@ impl Queue {
     #[must_use]
     pub fn retries(mut self, retries: Retries) -> Queue {
         self.retries = retries.or(Retries::OF_TASKS);
-        self
-    }
-
-    /// Makes this handle take tasks as it does on a cluster without the calls for that. For tests.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_own_moves(mut self) -> Queue {
-        self.avoids_calls = true;
         self
     }
 

@@ -12,8 +12,6 @@ use crate::reason::{Fault, Reason};
 
 /// The newest version of the previous release, which needs no finalizing.
 pub const FLOOR: u32 = 6;
-/// Adds the write with a note, and its result, with which a queue's leader hands out tasks.
-pub const QUEUE_CALLS: u32 = 6;
 /// Adds the writes that share a shard's results among clients, the release of a task, and two holds.
 /// Refuses what clients of 0.6.0 cannot say that they mean: an open delete-range, and a new keyspace
 /// without a ring.

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::formats::QUEUE_CALLS;
 use coracle_proto::queue::{TAKE_TASKS_MAX, WAIT_MAX};
 use coracle_proto::v1;
 use coracle_proto::v1::queue_request::Kind;
@@ -16,10 +15,10 @@ use super::Queue;
 use super::store::millis;
 use super::task::{Lease, Task, Tasks};
 use crate::driver::{Patience, TIMEOUT_MAX};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 
-/// Shortest and longest time between two looks for a task. They pace the scans on an older server,
-/// and waits that end at once without a task.
+/// Shortest and longest time between two looks for a task. They pace waits that end at once without
+/// a task.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
@@ -71,11 +70,7 @@ impl Queue {
             return Ok(Vec::new());
         }
         let tasks = &self.tasks().await?;
-        let taking = take_from_leader(tasks, request.clone(), patience);
-        let taken = match self.try_call(tasks, taking).await {
-            Some(taken) => taken,
-            None => self.own_moves.take(tasks, &request).await.map(|taken| (taken, true)),
-        };
+        let taken = take_from_leader(tasks, request, patience).await;
         let (taken, is_behind) = taken.map_err(self.explain())?;
         self.has_backlog.store(is_behind && taken.len() == max, Ordering::Relaxed);
         Ok(taken)
@@ -94,11 +89,7 @@ impl Queue {
             let wait_ms = millis(until.saturating_duration_since(began).min(WAIT_MAX));
             let (queue, keyspace) = (tasks.queue.to_string(), tasks.wire_keyspace());
             let wait = v1::WaitRequest { queue, wait_ms, take_id: None, keyspace };
-            let is_due = match self.try_call(tasks, tasks.call(Kind::Wait(wait))).await {
-                Some(waited) => waited.map(|it| it.applied),
-                None => self.own_moves.has_due(tasks).await,
-            };
-            let is_due = is_due.map_err(self.explain())?;
+            let is_due = tasks.call(Kind::Wait(wait)).await.map_err(self.explain())?.applied;
             if is_due || Instant::now() >= until {
                 return Ok(is_due);
             }
@@ -137,23 +128,6 @@ impl Queue {
             backoff_max_ms: millis(self.retries.backoff_max),
             ..Default::default()
         })
-    }
-
-    /// Runs a call of the leader. Returns `None` if the client's map or the node's lacks such calls.
-    /// An old map does no harm: own moves always work.
-    async fn try_call<T>(
-        &self,
-        tasks: &Tasks,
-        call: impl Future<Output = Result<T, Error>>,
-    ) -> Option<Result<T, Error>> {
-        let result =
-            match tasks.driver.active_version(tasks.keyspace.name(), tasks.deadline()).await {
-                Ok(active) if active < QUEUE_CALLS || self.avoids_calls => return None,
-                Ok(_) => call.await,
-                Err(error) => Err(error),
-            };
-        let is_unsupported = |error: &Error| error.kind() == ErrorKind::Unsupported;
-        (!result.as_ref().is_err_and(is_unsupported)).then_some(result)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_client::queue::{Retries, TakenTask};
 use coracle_client::testing::FakeCluster;
 use coracle_client::{Client, EntityRule, ErrorKind, Operation, Queue, Task};
-use coracle_proto::formats::{QUEUE_CALLS, TASK_RELEASE};
+use coracle_proto::formats::{FLOOR, TASK_RELEASE};
 use coracle_proto::v1;
 use futures_util::future::{join, join_all, select_all};
 use prost::Message;
@@ -19,11 +19,8 @@ use crate::harness::{self, N1, N2};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The active versions without and with the calls of queues.
-const VERSIONS: [u32; 2] = [QUEUE_CALLS - 1, QUEUE_CALLS];
-
 async fn start() -> (FakeCluster, Queue) {
-    start_at(QUEUE_CALLS).await
+    start_at(FLOOR).await
 }
 
 async fn start_at(version: u32) -> (FakeCluster, Queue) {
@@ -44,15 +41,14 @@ async fn counts(queue: &Queue) -> (u64, u64, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_and_new_workers_finish_each_task_once() {
+async fn rival_workers_finish_each_task_once() {
     let (fake, queue) = start().await;
     let mut pushed = BTreeSet::new();
     for number in 0..40 {
         pushed.insert(queue.push(number.to_string()).await.unwrap());
     }
-    let work = async |number: u32| {
+    let work = async |_: u32| {
         let (queue, mut done) = (fake.client().await.queue("jobs"), Vec::new());
-        let queue = if number < 3 { queue.with_own_moves() } else { queue };
         loop {
             let tasks = queue.try_take(3).await.unwrap();
             assert!(tasks.len() <= 3);
@@ -74,28 +70,25 @@ async fn old_and_new_workers_finish_each_task_once() {
 
 #[tokio::test(start_paused = true)]
 async fn done_succeeds_only_for_the_holder_of_the_current_lease() {
-    for version in VERSIONS {
-        let (fake, queue) = start_at(version).await;
-        let id = queue.push("a").await.unwrap();
-        let (first, started) = (take(&queue).await, Instant::now());
-        assert_eq!(counts(&queue).await, (0, 1, 0));
-        let second = take(&queue).await;
-        assert!((29..=30).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
-        let third = take(&queue).await;
-        assert_eq!((third.id(), &third.body()[..], third.attempt()), (id, &b"a"[..], 3));
-        assert!(!first.done().await.unwrap());
-        assert!(!second.retry_after(SECOND).await.unwrap());
-        fake.lose_answers(1);
-        assert!(third.done().await.unwrap());
-        assert_eq!(counts(&queue).await, (0, 0, 0));
-    }
+    let (fake, queue) = start().await;
+    let id = queue.push("a").await.unwrap();
+    let (first, started) = (take(&queue).await, Instant::now());
+    assert_eq!(counts(&queue).await, (0, 1, 0));
+    let second = take(&queue).await;
+    assert!((29..=30).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    let third = take(&queue).await;
+    assert_eq!((third.id(), &third.body()[..], third.attempt()), (id, &b"a"[..], 3));
+    assert!(!first.done().await.unwrap());
+    assert!(!second.retry_after(SECOND).await.unwrap());
+    fake.lose_answers(1);
+    assert!(third.done().await.unwrap());
+    assert_eq!(counts(&queue).await, (0, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_task_is_dead_after_ten_failures_or_deaths() {
-    for (is_death, version) in [false, true].into_iter().flat_map(|it| VERSIONS.map(|at| (it, at)))
-    {
-        let queue = start_at(version).await.1.visibility_timeout(SECOND);
+    for is_death in [false, true] {
+        let queue = start().await.1.visibility_timeout(SECOND);
         let id = queue.push("a").await.unwrap();
         let queue = queue.retries(Retries { attempts: 10, ..Retries::default() });
         for attempt in 1..=10 {
@@ -115,44 +108,37 @@ async fn a_task_is_dead_after_ten_failures_or_deaths() {
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_worker_takes_a_task_when_it_is_due() {
-    for version in VERSIONS {
-        let (fake, queue) = start_at(version).await;
-        let producer = fake.client().await.queue("jobs");
-        let late_max = if version < QUEUE_CALLS { SECOND } else { SECOND / 4 };
-        for delay in [Duration::ZERO, 2 * SECOND, 13 * SECOND] {
-            let push = async {
-                assert!(timeout(SECOND, producer.take()).await.is_err());
-                producer.push_after("a", delay).await.unwrap();
-                Instant::now()
-            };
-            let (task, pushed) = join(take(&queue), push).await;
-            assert!(pushed.elapsed().abs_diff(delay) < late_max, "{:?}", pushed.elapsed());
-            assert!(task.done().await.unwrap());
-        }
+    let (fake, queue) = start().await;
+    let producer = fake.client().await.queue("jobs");
+    for delay in [Duration::ZERO, 2 * SECOND, 13 * SECOND] {
+        let push = async {
+            assert!(timeout(SECOND, producer.take()).await.is_err());
+            producer.push_after("a", delay).await.unwrap();
+            Instant::now()
+        };
+        let (task, pushed) = join(take(&queue), push).await;
+        assert!(pushed.elapsed().abs_diff(delay) < SECOND / 4, "{:?}", pushed.elapsed());
+        assert!(task.done().await.unwrap());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_task_that_is_written_late_is_found() {
-    for version in VERSIONS {
-        let (fake, queue) = start_at(version).await;
-        assert!(queue.try_take(1).await.unwrap().is_empty());
-        let record = v1::TaskRecord { body: "late".into(), ..Default::default() };
-        let keys = fake.client().await.keyspace("queues");
-        keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), record.encode_to_vec()).await.unwrap();
-        assert_eq!(queue.try_take(1).await.unwrap()[0].body(), "late");
-    }
+    let (fake, queue) = start().await;
+    assert!(queue.try_take(1).await.unwrap().is_empty());
+    let record = v1::TaskRecord { body: "late".into(), ..Default::default() };
+    let keys = fake.client().await.keyspace("queues");
+    keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), record.encode_to_vec()).await.unwrap();
+    assert_eq!(queue.try_take(1).await.unwrap()[0].body(), "late");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_value_that_is_no_task_goes_to_the_dead_tasks() {
-    for version in VERSIONS {
-        let (fake, queue) = start_at(version).await;
-        let keys = fake.client().await.keyspace("queues");
-        keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), vec![0xff]).await.unwrap();
-        assert!(queue.try_take(1).await.unwrap().is_empty());
-        assert_eq!(queue.dead(1).await.unwrap()[0].body, vec![0xff]);
-    }
+    let (fake, queue) = start().await;
+    let keys = fake.client().await.keyspace("queues");
+    keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), vec![0xff]).await.unwrap();
+    assert!(queue.try_take(1).await.unwrap().is_empty());
+    assert_eq!(queue.dead(1).await.unwrap()[0].body, vec![0xff]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,21 +166,19 @@ async fn queues_are_listed_and_mistakes_are_explained() {
 
 #[tokio::test(start_paused = true)]
 async fn an_extended_task_stays_hidden_until_its_lease_is_lost() {
-    for version in VERSIONS {
-        let (_fake, queue) = start_at(version).await;
-        queue.push("a").await.unwrap();
-        let mut first = take(&queue).await;
-        for _ in 0..3 {
-            assert!(timeout(20 * SECOND, queue.take()).await.is_err());
-            assert!(first.extend(30 * SECOND).await.unwrap());
-        }
-        let mut second = take(&queue).await;
-        assert_eq!(second.attempt(), 2);
-        assert!(!first.extend(30 * SECOND).await.unwrap());
-        assert!(second.extend(30 * SECOND).await.unwrap());
-        assert!(second.done().await.unwrap());
-        assert_eq!(counts(&queue).await, (0, 0, 0));
+    let (_fake, queue) = start().await;
+    queue.push("a").await.unwrap();
+    let mut first = take(&queue).await;
+    for _ in 0..3 {
+        assert!(timeout(20 * SECOND, queue.take()).await.is_err());
+        assert!(first.extend(30 * SECOND).await.unwrap());
     }
+    let mut second = take(&queue).await;
+    assert_eq!(second.attempt(), 2);
+    assert!(!first.extend(30 * SECOND).await.unwrap());
+    assert!(second.extend(30 * SECOND).await.unwrap());
+    assert!(second.done().await.unwrap());
+    assert_eq!(counts(&queue).await, (0, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,23 +253,21 @@ async fn due_times_are_right_after_a_suspension() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lone_worker_gets_the_pushes_of_a_client_in_their_order() {
-    for version in VERSIONS {
-        let (fake, queue) = start_at(version).await;
-        let kv = fake.client().await;
-        let push = |number: u32| Operation::push("jobs", number.to_string());
-        for number in 0..20 {
-            kv.queue("jobs").push(number.to_string()).await.unwrap();
-        }
-        assert!(kv.batch((20..40).map(push)).await.unwrap().applied.is_some());
-        let transaction = kv.keyspace("default");
-        let run = |tx: coracle_client::Transaction| async move {
-            (40..60).try_for_each(|number| tx.apply(push(number)))
-        };
-        transaction.transact(run).await.unwrap();
-        assert!(queue.try_take(0).await.unwrap().is_empty());
-        for number in 0..60 {
-            assert_eq!(take(&queue).await.body(), &number.to_string());
-        }
+    let (fake, queue) = start().await;
+    let kv = fake.client().await;
+    let push = |number: u32| Operation::push("jobs", number.to_string());
+    for number in 0..20 {
+        kv.queue("jobs").push(number.to_string()).await.unwrap();
+    }
+    assert!(kv.batch((20..40).map(push)).await.unwrap().applied.is_some());
+    let transaction = kv.keyspace("default");
+    let run = |tx: coracle_client::Transaction| async move {
+        (40..60).try_for_each(|number| tx.apply(push(number)))
+    };
+    transaction.transact(run).await.unwrap();
+    assert!(queue.try_take(0).await.unwrap().is_empty());
+    for number in 0..60 {
+        assert_eq!(take(&queue).await.body(), &number.to_string());
     }
 }
 
@@ -304,35 +286,6 @@ async fn lost_answers_cost_no_attempt() {
     assert_eq!(queue.peek(1).await.unwrap()[0].attempts, 1);
     assert!(task.done().await.unwrap());
     assert_eq!(counts(&queue).await, (0, 0, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_worker_goes_on_when_an_upgrade_is_finalized() {
-    let (fake, queue) = start_at(QUEUE_CALLS - 1).await;
-    queue.push("a").await.unwrap();
-    let mut task = take(&queue).await;
-    assert!(task.extend(600 * SECOND).await.unwrap());
-    let finalize = async {
-        sleep(SECOND).await;
-        fake.set_active_version(QUEUE_CALLS);
-        sleep(2 * SECOND).await;
-        fake.take_requests();
-        sleep(10 * SECOND).await;
-        assert!(fake.take_requests().iter().all(|it| it.method != "scan"));
-        queue.push("b").await.unwrap();
-    };
-    assert!(join(take(&queue), finalize).await.0.done().await.unwrap());
-    assert!(task.extend(600 * SECOND).await.unwrap());
-    assert!(task.done().await.unwrap());
-    assert_eq!(counts(&queue).await, (0, 0, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_worker_goes_on_if_a_node_has_an_older_map() {
-    let (fake, queue) = start().await;
-    queue.push("a").await.unwrap();
-    fake.set_active_version(QUEUE_CALLS - 1);
-    assert!(take(&queue).await.done().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -394,24 +347,22 @@ async fn closing_the_client_ends_a_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stopped_worker_lets_its_handlers_end_and_keeps_their_leases() {
-    for version in VERSIONS {
-        let (_fake, queue) = start_at(version).await;
-        for _ in 0..4 {
-            queue.push("a").await.unwrap();
-        }
-        let worker = queue.worker().concurrency(3).stop_on(sleep(SECOND)).run(|_| async {
-            sleep(100 * SECOND).await;
-            Ok::<_, String>(())
-        });
-        let look = async {
-            sleep(90 * SECOND).await;
-            counts(&queue).await
-        };
-        let (ended, during) = join(worker, look).await;
-        ended.unwrap();
-        assert_eq!((during, counts(&queue).await), ((1, 3, 0), (1, 0, 0)));
-        assert_eq!(take(&queue).await.attempt(), 1);
+    let (_fake, queue) = start().await;
+    for _ in 0..4 {
+        queue.push("a").await.unwrap();
     }
+    let worker = queue.worker().concurrency(3).stop_on(sleep(SECOND)).run(|_| async {
+        sleep(100 * SECOND).await;
+        Ok::<_, String>(())
+    });
+    let look = async {
+        sleep(90 * SECOND).await;
+        counts(&queue).await
+    };
+    let (ended, during) = join(worker, look).await;
+    ended.unwrap();
+    assert_eq!((during, counts(&queue).await), ((1, 3, 0), (1, 0, 0)));
+    assert_eq!(take(&queue).await.attempt(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -426,36 +377,34 @@ async fn a_stop_during_a_take_leaves_no_task_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bad_task_harms_only_itself_while_a_worker_drains() {
-    for version in VERSIONS {
-        let (_fake, queue) = start_at(version).await;
-        let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
-        for body in ["fails", "panics", "hangs", "works", "pushes"] {
-            queue.push(body).await.unwrap();
-        }
-        queue.push_after("later", 3_600 * SECOND).await.unwrap();
-        let pusher = Arc::new(queue.clone());
-        let held = pusher.clone();
-        let handler = move |task: TakenTask| {
-            assert_ne!(task.body, "panics");
-            let pusher = held.clone();
-            async move {
-                match &task.body[..] {
-                    b"fails" => return Err("no"),
-                    b"hangs" => pending::<()>().await,
-                    b"pushes" => {
-                        sleep(39 * SECOND).await;
-                        pusher.push("works").await.unwrap();
-                    }
-                    _ => {}
-                }
-                Ok(())
-            }
-        };
-        let worker = queue.worker().concurrency(2).time_limit(40 * SECOND).drain().run(handler);
-        timeout(60 * SECOND, worker).await.unwrap().unwrap();
-        assert_eq!(counts(&queue).await, (0, 1, 3));
-        assert_eq!(Arc::strong_count(&pusher), 1, "the hanging handler is cancelled");
+    let (_fake, queue) = start().await;
+    let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
+    for body in ["fails", "panics", "hangs", "works", "pushes"] {
+        queue.push(body).await.unwrap();
     }
+    queue.push_after("later", 3_600 * SECOND).await.unwrap();
+    let pusher = Arc::new(queue.clone());
+    let held = pusher.clone();
+    let handler = move |task: TakenTask| {
+        assert_ne!(task.body, "panics");
+        let pusher = held.clone();
+        async move {
+            match &task.body[..] {
+                b"fails" => return Err("no"),
+                b"hangs" => pending::<()>().await,
+                b"pushes" => {
+                    sleep(39 * SECOND).await;
+                    pusher.push("works").await.unwrap();
+                }
+                _ => {}
+            }
+            Ok(())
+        }
+    };
+    let worker = queue.worker().concurrency(2).time_limit(40 * SECOND).drain().run(handler);
+    timeout(60 * SECOND, worker).await.unwrap().unwrap();
+    assert_eq!(counts(&queue).await, (0, 1, 3));
+    assert_eq!(Arc::strong_count(&pusher), 1, "the hanging handler is cancelled");
 }
 
 #[tokio::test(start_paused = true)]
@@ -503,7 +452,7 @@ async fn a_worker_keeps_asking_for_the_results_of_its_take_and_its_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_release_costs_no_attempt_and_a_dead_task_keeps_its_reason() {
-    for version in [QUEUE_CALLS - 1, QUEUE_CALLS, TASK_RELEASE] {
+    for version in [FLOOR, TASK_RELEASE] {
         let (_fake, queue) = start_at(version).await;
         let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
         queue.push("a").await.unwrap();

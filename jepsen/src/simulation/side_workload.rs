@@ -67,7 +67,7 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
         FeedWorkload::Snapshot => of::<snapshot::Snapshots>(),
         FeedWorkload::Cached => of::<cached::Cached>(),
         FeedWorkload::Queue => {
-            // One old worker, and two new ones that wait for the same tasks.
+            // Several workers wait for the same tasks.
             let clients = client_names(queue::Queues::NAME, queue::Queues::CLIENTS);
             SideWorkload { clients, ..of::<queue::Queues>() }
         }

@@ -1,8 +1,6 @@
 //! Runs the queue workload: clients push tasks and take them. They finish most, fail, extend or
 //! abandon some, sleep through the lease of others, and fail a few until they are dead.
 //!
-//! The first client moves its tasks itself, as on an older server. The others ask the leader.
-//!
 //! Each client also runs a worker on a second queue, whose tasks have one attempt.
 
 use std::collections::VecDeque;
@@ -26,8 +24,6 @@ use crate::checker::queues::{self, ATTEMPTS_MAX, EXTENSION, LEASE, QueueOp, SLAC
 use crate::history::calls::{Call, CallEnd, Calls};
 use crate::ring;
 
-/// The number of the client that moves its tasks itself.
-const OLD_WORKER: u32 = 1;
 /// One in this many of a client's tasks fails every attempt.
 const FAILING_ONE_IN: u64 = 12;
 /// Wait after a failure: short, so that tasks die within a run.
@@ -207,7 +203,6 @@ impl Worker {
         let retries =
             Retries { attempts: ATTEMPTS_MAX, backoff_min: BACKOFF, backoff_max: BACKOFF };
         let queue = ring::queue(client, Queues::NAME).visibility_timeout(lease).retries(retries);
-        let queue = if number == OLD_WORKER { queue.with_own_moves() } else { queue };
         Worker { number, client: client.clone(), queue, calls }
     }
 
@@ -229,11 +224,7 @@ impl Worker {
 
     async fn take(&self, wait: Duration) -> Result<Vec<Task>, Error> {
         let (calls, began) = (&self.calls, self.calls.now_us());
-        let taken = match self.number {
-            // With more, it would conceal the failure of one move behind the success of another.
-            OLD_WORKER => self.queue.try_take(1).await,
-            _ => self.queue.take_within(TASKS_MAX, wait).await,
-        };
+        let taken = self.queue.take_within(TASKS_MAX, wait).await;
         let is_slow = calls.now_us() - began >= (LEASE - SLACK).as_micros() as u64;
         match taken.as_ref().map_or_else(outcome_of, |_| CallEnd::Ok) {
             CallEnd::Unknown => calls.push(self.number, began, CallEnd::Unknown, QueueOp::Doubt),
