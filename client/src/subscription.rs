@@ -45,7 +45,7 @@ pub use member::{Delivery, Member, Message};
 pub use settings::Settings;
 
 use runner::explain;
-use shares::{check_bound, encode_partition, missing_error, orphan_error};
+use shares::{check_bound, missing_error, orphan_error};
 
 /// Length of a name: that of a queue's, less the `-failed` of its dead-letter queue.
 const NAME_MAX: usize = 57;
@@ -544,7 +544,7 @@ impl Subscription {
             let existing = with_existing.then(v1::ExistingKeys::default);
             let record = v1::PartitionRecord { cursors, existing, ..Default::default() };
             let key = self.key(SubscriptionKey::Partition(number));
-            Operation::put(key, encode_partition(number, record))
+            Operation::put(key, record.encode_to_vec())
         };
         Ok((0..PARTITIONS).map(put).collect())
     }

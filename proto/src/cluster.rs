@@ -17,8 +17,8 @@ pub const ANY_ROLE: &str = "coracle-any-role";
 /// with a [`MapDelta`](crate::v1::MapDelta).
 pub const HAVE_EPOCH: &str = "coracle-have-epoch";
 
-/// Header with which a caller says that it knows rings. Any other caller gets only the part of the
-/// shard map that belongs to `default`, because it would refuse arcs that overlap.
+/// Header with which a caller says that it knows rings. Without it, a node of 0.6.0 sends only the
+/// part of the shard map that belongs to `default`. Later nodes ignore it.
 pub const RINGS: &str = "coracle-rings";
 
 /// Key of the metadata that has the number of the role, in an error of [`check_primary`].

@@ -113,7 +113,8 @@ pub fn losses(map: &v1::ShardMap, ring: u64) -> (u64, u64) {
 }
 
 /// Removes all other rings than `default` with their shards and keyspaces, and the nodes that
-/// neither `default` nor the meta group uses. Clients of every release accept the result.
+/// neither `default` nor the meta group uses. Nodes of 0.6.0 send that to callers without
+/// [`RINGS`](crate::cluster::RINGS), and tests imitate them.
 pub fn keep_default(map: &mut v1::ShardMap) {
     if !has_several(map) {
         return;

@@ -10,8 +10,8 @@
 //! 3. **Shard.** Among the shards with the keyspace's `ring`, find the arc `[start, end)` that
 //!    contains the position; `end = 0` means 2⁶⁴. Skip shard 0, the meta group, which has no arc.
 //!    Try `leader_node` first, then the other voters. A read that may be stale can go to any
-//!    replica that is not `joining`. The map has other rings than `default` only if the call for it
-//!    has the header `coracle-rings`.
+//!    replica that is not `joining`. A node of 0.6.0 sends other rings than `default` only if the
+//!    call has the header `coracle-rings`.
 //! 4. **Errors.** Read `google.rpc.ErrorInfo` with domain `coracle`. On `NOT_LEADER`, go to
 //!    `leader_addr`. On `STALE_ROUTE`, fetch the map again. Unless the metadata say
 //!    `outcome: not_applied`, retry a write only with the same `request_id`.

@@ -411,7 +411,7 @@ impl NodeContext {
         let feed =
             Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let queues = QueueServiceServer::new(crate::rpc::queue::Queues::new(member.router.clone()));
-        let recovery = RecoveryApi(NodeRecovery::new(self.clone()), self.map.clone());
+        let recovery = RecoveryApi(NodeRecovery::new(self.clone()));
         let limit = MESSAGE_BYTES_MAX;
         let kv = KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
             .max_decoding_message_size(limit)

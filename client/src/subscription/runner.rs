@@ -8,12 +8,13 @@ use std::time::Duration;
 use coracle_proto::feed_keys::{SUBSCRIPTIONS, SubscriptionKey, subscription_key};
 use coracle_proto::v1;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::letters;
 use super::partition::Partition;
-use super::shares::{Roster, Stored, check_bound, encode_partition, orphan_error};
+use super::shares::{Roster, Stored, check_bound, orphan_error};
 use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -470,7 +471,7 @@ impl Runner {
 
     fn put(&self, stored: &Stored) -> Operation {
         let key = self.key(SubscriptionKey::Partition(stored.number));
-        let value = encode_partition(stored.number, stored.record.clone());
+        let value = stored.record.encode_to_vec();
         Operation::put(key, value).if_version(stored.lease)
     }
 

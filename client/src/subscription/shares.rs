@@ -6,12 +6,12 @@ use coracle_proto::feed_keys::{PARTITIONS, SubscriptionKey, parse_subscription_k
 use coracle_proto::v1;
 use prost::Message;
 
-use super::cursors::{Cursors, arc_of};
+use super::cursors::Cursors;
 use crate::answer::{KeyValue, Version};
 use crate::error::{Error, ErrorKind};
 
-/// The version of a surplus arc in each record with existing keys left. Members of 0.2.0 would skip
-/// those keys, and refuse such cursors instead. Nodes hold the lowest version, which it never is.
+/// The version of a surplus arc, which releases up to 0.6.0 store in each record with existing keys
+/// left.
 const GUARD_VERSION: u64 = u64::MAX;
 
 /// The keys of one subscription at one version.
@@ -92,15 +92,7 @@ impl Roster {
     }
 }
 
-/// Returns the value of a partition's key.
-pub(super) fn encode_partition(number: u8, mut record: v1::PartitionRecord) -> Vec<u8> {
-    if record.existing.is_some() {
-        record.cursors.push(arc_of(number, GUARD_VERSION));
-    }
-    record.encode_to_vec()
-}
-
-/// Reverses [`encode_partition`]. Any other value gives a record without cursors.
+/// Decodes the value of a partition's key. Any other value gives a record without cursors.
 fn decode_partition(value: &[u8]) -> v1::PartitionRecord {
     let mut record = v1::PartitionRecord::decode(value).unwrap_or_default();
     record.cursors.retain(|arc| arc.version != GUARD_VERSION);
@@ -137,6 +129,7 @@ pub(super) fn check_bound(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::subscription::cursors::arc_of;
 
     fn roster(members: usize, owner: &str) -> Roster {
         let stored = |number| {
@@ -154,19 +147,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_that_knows_existing_keys_accepts_their_partition() {
-        for number in 0..PARTITIONS {
-            for existing in [None, Some(v1::ExistingKeys::default())] {
-                let cursors = vec![arc_of(number, 7)];
-                let record = v1::PartitionRecord { cursors, existing, ..Default::default() };
-                let value = encode_partition(number, record.clone());
-                assert_eq!(decode_partition(&value), record);
-                // What members and nodes of 0.2.0 read.
-                let arcs = v1::PartitionRecord::decode(&value[..]).unwrap().cursors;
-                assert_eq!(Cursors::from_wire(number, &arcs).is_none(), record.existing.is_some());
-                assert_eq!(arcs.iter().map(|arc| arc.version).min(), Some(7));
-            }
-        }
+    fn the_surplus_arc_of_a_stored_partition_is_dropped() {
+        let existing = Some(v1::ExistingKeys::default());
+        let record =
+            v1::PartitionRecord { cursors: vec![arc_of(1, 7)], existing, ..Default::default() };
+        let mut stored = record.clone();
+        stored.cursors.push(arc_of(1, GUARD_VERSION));
+        assert_eq!(decode_partition(&stored.encode_to_vec()), record);
     }
 
     #[test]

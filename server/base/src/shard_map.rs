@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -43,8 +43,6 @@ pub struct MapCache {
     update_lock: Mutex<()>,
     /// See [`MapCache::set_held`]. It changes only under `update_lock`.
     is_held: AtomicBool,
-    /// See [`MapCache::last_epoch_with_rings`].
-    last_epoch_with_rings: AtomicU64,
     changes: watch::Sender<u64>,
     /// Recent leader changes, newest first.
     recent: Mutex<VecDeque<(Instant, Elected)>>,
@@ -171,11 +169,6 @@ impl MapCache {
         self.map.load().as_ref().map_or(0, |map| map.epoch().0)
     }
 
-    /// Returns the highest epoch at which the cached map had several rings.
-    pub fn last_epoch_with_rings(&self) -> Option<u64> {
-        Some(self.last_epoch_with_rings.load(Ordering::Acquire)).filter(|epoch| *epoch != 0)
-    }
-
     /// Waits up to `timeout` for a map with an epoch above `epoch`.
     pub async fn wait_for_newer(&self, epoch: u64, timeout: Duration) {
         let mut changes = self.watch();
@@ -191,9 +184,6 @@ impl MapCache {
     }
 
     fn publish(&self, map: ShardMap) {
-        if map.has_rings() {
-            self.last_epoch_with_rings.store(map.epoch().0, Ordering::Release);
-        }
         let map = Arc::new(map);
         let marked = match self.marked() {
             Some(earlier) => earlier.next(map.clone()),

@@ -22,8 +22,6 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::rings::check_caller;
-
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -74,10 +72,7 @@ impl BackupService for BackupApi {
         let (caller, args) = (Caller::of(&request)?, request.get_ref());
         let names: Vec<&str> = args.keyspaces.iter().map(|it| it.name.as_str()).collect();
         let (rights, call) = self.authorize_admin(caller, &names).await?;
-        let act = async {
-            check_caller(&request, self.router.map().current().as_deref(), "restore")?;
-            self.call(Kind::BeginRestore, args, call).await
-        };
+        let act = self.call(Kind::BeginRestore, args, call);
         if args.validate_only {
             return Ok(Response::new(act.await?));
         }

@@ -7,7 +7,7 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::feed::check_log_off;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE_NAME, DEFAULT_RING_ID, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
+    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
 };
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
@@ -21,14 +21,10 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
-use super::rings::knows_rings;
 
-mod default_part;
 mod map_watch;
-mod old_command;
 
-use map_watch::{Audience, MapSender, MapWatcher};
-use old_command::OldWatch;
+use map_watch::{MapSender, MapWatcher};
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -110,11 +106,8 @@ impl ClusterService for ClusterApi {
         let caller = Caller::of(&request)?.clone();
         let is_any_role = request.metadata().contains_key(cluster::ANY_ROLE);
         self.check_role(is_any_role)?;
-        let role = self.router.map().current().map(|map| map.role()).unwrap_or_default();
-        let old = OldWatch::of(&request, role);
-        old.map_or(Ok(()), |old| old.check(role))?;
         let from_epoch = request.get_ref().from_epoch;
-        let watcher = MapWatcher::new(self.maps.clone(), from_epoch, audience_of(&request));
+        let watcher = MapWatcher::new(self.maps.clone(), from_epoch, have_epoch(&request));
         let maps = stream::unfold(watcher, |mut watcher| async move {
             let response = watcher.next().await?;
             Some((response, watcher))
@@ -123,11 +116,8 @@ impl ClusterService for ClusterApi {
         let maps = maps.map(move |map: v1::WatchMapResponse| {
             caller.rights()?.check_known(caller.action())?;
             let changed = map.delta.as_ref().and_then(|delta| delta.changed.as_ref());
-            if let Some(map) = map.map.as_ref().or(changed) {
-                match is_any_role {
-                    true => old.map_or(Ok(()), |old| old.check(map.role()))?,
-                    false => cluster::check_primary(map.role(), &map.cluster_id)?,
-                }
+            if let Some(map) = map.map.as_ref().or(changed).filter(|_| !is_any_role) {
+                cluster::check_primary(map.role(), &map.cluster_id)?;
             }
             Ok(map)
         });
@@ -143,7 +133,7 @@ impl ClusterService for ClusterApi {
         if !request.metadata().contains_key(cluster::ANY_ROLE) {
             marked.map().check_primary()?;
         }
-        let v1::WatchMapResponse { map, delta } = self.maps.answer(&marked, audience_of(&request));
+        let v1::WatchMapResponse { map, delta } = self.maps.answer(&marked, have_epoch(&request));
         Ok(Response::new(v1::GetMapResponse { map, delta }))
     }
 
@@ -153,8 +143,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         self.check_role(request.metadata().contains_key(cluster::ANY_ROLE))?;
         let map = self.router.current_map()?;
-        let is_shown = |it: &&Keyspace| it.ring == DEFAULT_RING_ID || knows_rings(&request);
-        let live = map.keyspaces().filter(|live| !live.is_deleted()).filter(is_shown);
+        let live = map.keyspaces().filter(|live| !live.is_deleted());
         let mut keyspaces: Vec<v1::Keyspace> = live.map(Keyspace::to_proto).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(v1::ListKeyspacesResponse { keyspaces }))
@@ -226,10 +215,6 @@ impl ClusterService for ClusterApi {
         let keyspace = caller.administer(&need, &request, act).await?;
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
     }
-}
-
-fn audience_of<T>(request: &Request<T>) -> Audience {
-    Audience { have_epoch: have_epoch(request), knows_rings: knows_rings(request) }
 }
 
 /// Returns the epoch of the caller's map, if the caller takes deltas.

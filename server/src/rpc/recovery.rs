@@ -5,12 +5,10 @@ use std::sync::Arc;
 use coracle_proto::reason::Fault;
 use coracle_proto::v1::recovery_service_server::RecoveryService;
 use coracle_proto::v1::{self, Role};
-use coracle_server_base::shard_map::MapCache;
 use coracle_server_security::access::{Caller, Need};
 use tonic::{Request, Response, Status};
 
 use super::admin::administer;
-use super::rings::check_caller;
 
 /// The node functions behind the recovery service.
 #[tonic::async_trait]
@@ -26,7 +24,7 @@ pub(crate) trait Recoverable: Send + Sync + 'static {
 }
 
 /// The recovery service of a node.
-pub(crate) struct RecoveryApi(pub(crate) Arc<dyn Recoverable>, pub(crate) Arc<MapCache>);
+pub(crate) struct RecoveryApi(pub(crate) Arc<dyn Recoverable>);
 
 #[tonic::async_trait]
 impl RecoveryService for RecoveryApi {
@@ -34,10 +32,7 @@ impl RecoveryService for RecoveryApi {
         &self,
         request: Request<v1::SurveyNodeRequest>,
     ) -> Result<Response<v1::SurveyNodeResponse>, Status> {
-        let act = async {
-            check_caller(&request, self.1.current().as_deref(), "recover")?;
-            self.0.survey(&request.get_ref().lost).await
-        };
+        let act = async { self.0.survey(&request.get_ref().lost).await };
         administer(&request, Role::Admin, act).await
     }
 
@@ -50,10 +45,7 @@ impl RecoveryService for RecoveryApi {
         if let Some(plan) = &mut audited.plan {
             (plan.map, plan.policy) = (None, None);
         }
-        let act = async {
-            check_caller(&request, self.1.current().as_deref(), "recover")?;
-            self.0.clone().advance(request.get_ref().clone()).await
-        };
+        let act = async { self.0.clone().advance(request.get_ref().clone()).await };
         let need = Need::cluster(Role::Admin);
         Ok(Response::new(Caller::of(&request)?.administer(&need, &audited, act).await?))
     }

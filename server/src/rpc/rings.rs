@@ -1,34 +1,9 @@
-//! Decides what a call may see and do in a cluster with several rings.
+//! Decides what a call may do in a cluster with several rings.
 
-use coracle_proto::cluster;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardMap};
 use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, RingAction, Role};
-use tonic::Request;
-
-/// Returns whether the caller knows rings. Any other sees only the ring `default`.
-pub(super) fn knows_rings<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(cluster::RINGS)
-}
-
-/// Refuses a `command` of a caller that would take the shards of several rings for those of one.
-pub(super) fn check_caller<T>(
-    request: &Request<T>,
-    map: Option<&ShardMap>,
-    command: &str,
-) -> Result<(), Fault> {
-    if knows_rings(request) || !map.is_some_and(ShardMap::has_rings) {
-        return Ok(());
-    }
-    // Earlier commands show the message of this reason, and neither retry nor blame the node.
-    let message = format!(
-        "this cluster has several rings, and the caller does not know rings: use `coracle \
-         {command}` of release {}",
-        env!("CARGO_PKG_VERSION")
-    );
-    Err(Fault::new(Reason::NotAllowed, message))
-}
 
 /// Refuses to read a backup of keyspaces whose ring does not include this node.
 pub(super) fn check_load(
@@ -82,16 +57,6 @@ pub(super) fn prefix_warning(map: &ShardMap, change: &Change) -> Option<String> 
 mod tests {
     use super::*;
     use crate::node::own_rings::tests::{one_ring, two_rings};
-
-    #[test]
-    fn only_a_caller_with_the_header_recovers_or_restores_several_rings() {
-        let mut request = Request::new(());
-        assert_eq!(check_caller(&request, Some(&one_ring()), "recover"), Ok(()));
-        let refused = check_caller(&request, Some(&two_rings()), "recover").unwrap_err();
-        assert!(refused.message.contains("use `coracle recover` of release"), "{refused}");
-        request.metadata_mut().insert(cluster::RINGS, 1.into());
-        assert_eq!(check_caller(&request, Some(&two_rings()), "recover"), Ok(()));
-    }
 
     #[test]
     fn only_a_rings_nodes_load_its_keyspaces() {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::rings;
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1::access_service_client::AccessServiceClient;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
@@ -13,16 +13,13 @@ use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
 use coracle_proto::v1::{self, RingAction};
-use coracle_proto::{cluster, rings};
 use coracle_server::node::Node;
 use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::fs::read_file;
-use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Request, Streaming};
 
 use crate::node_pods::Pods;
-use crate::node_recovery::{LONG, PHASES, ensure, eventually, text};
+use crate::node_recovery::{PHASES, ensure, eventually, text};
 use crate::service_harness::{get, put};
 
 const AUDIT_FILE: &str = "/audit.log";
@@ -38,12 +35,6 @@ struct Cluster {
 
 fn layout(region: &str) -> Option<v1::LayoutOptions> {
     Some(v1::LayoutOptions { regions: vec![region.to_owned()], ..Default::default() })
-}
-
-fn knowing_rings<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert(cluster::RINGS, 1.into());
-    request
 }
 
 impl Cluster {
@@ -141,7 +132,7 @@ impl Cluster {
         let mut surveys = Vec::new();
         for client in &mut clients {
             let survey = eventually(async || {
-                let request = knowing_rings(v1::SurveyNodeRequest { lost: lost.to_vec() });
+                let request = v1::SurveyNodeRequest { lost: lost.to_vec() };
                 let survey = client.survey_node(request).await.map_err(text)?.into_inner();
                 let is_silent = survey.hears.iter().all(|node| !lost.contains(node));
                 ensure(is_silent, "a lost node is heard".to_owned()).map(|()| survey)
@@ -166,7 +157,7 @@ impl Cluster {
             eventually(async || {
                 let mut waits: Vec<String> = Vec::new();
                 for client in &mut clients {
-                    let answer = client.advance_recovery(knowing_rings(request.clone())).await;
+                    let answer = client.advance_recovery(request.clone()).await;
                     let answer = answer.unwrap().into_inner();
                     waits.extend((!answer.done).then_some(answer.waits_for));
                 }
@@ -175,54 +166,6 @@ impl Cluster {
             .await;
         }
     }
-}
-
-/// Reads a watch until a whole map has this many nodes. Returns whether a delta came first.
-async fn await_nodes(maps: &mut Streaming<v1::WatchMapResponse>, nodes: usize) -> bool {
-    let mut has_delta = false;
-    loop {
-        let response = timeout(LONG, maps.message()).await.unwrap().unwrap().unwrap();
-        let changed = response.delta.as_ref().and_then(|delta| delta.changed.as_ref());
-        let sent = response.map.as_ref().or(changed).unwrap();
-        assert!(!rings::has_several(sent) && sent.shards.iter().all(|it| it.ring == 0), "{sent:?}");
-        has_delta |= changed.is_some();
-        if response
-            .map
-            .is_some_and(|it| ShardMap::for_client(&it).unwrap().nodes().count() == nodes)
-        {
-            return has_delta;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_watch_of_a_released_client_gets_only_default_while_there_are_rings() {
-    let mut cluster = Cluster::start().await;
-    let mut client = ClusterServiceClient::new(cluster.channel(0).await);
-    let mut watch = Request::new(v1::WatchMapRequest::default());
-    watch.metadata_mut().insert(cluster::HAVE_EPOCH, 0.into());
-    let mut maps = client.watch_map(watch).await.unwrap().into_inner();
-    await_nodes(&mut maps, 6).await;
-
-    cluster.change_ring(RingAction::Create).await;
-    await_nodes(&mut maps, 3).await;
-    let all = client.get_map(knowing_rings(v1::GetMapRequest::default())).await.unwrap();
-    let all = all.into_inner().map.unwrap();
-    assert!(rings::has_several(&all) && all.nodes.len() == 6, "{all:?}");
-    let mut released = async || {
-        let mut request = Request::new(v1::GetMapRequest::default());
-        request.metadata_mut().insert(cluster::HAVE_EPOCH, all.epoch.into());
-        client.get_map(request).await.unwrap().into_inner().map.map(|map| map.nodes.len())
-    };
-    assert_eq!(released().await, Some(3));
-    let mut recovery = RecoveryServiceClient::new(cluster.channel(0).await);
-    let refused = recovery.survey_node(v1::SurveyNodeRequest::default()).await.unwrap_err();
-    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
-
-    cluster.change_ring(RingAction::Remove).await;
-    assert!(!await_nodes(&mut maps, 6).await, "a delta would lack the ring's nodes");
-    assert_eq!(released().await, Some(6));
-    cluster.stop(0..6).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

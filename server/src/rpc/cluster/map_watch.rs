@@ -1,8 +1,5 @@
 //! Sends changes of the shard map to the clients that watch it: as deltas to those that take them,
 //! and at a pace that leaves the node time for requests.
-//!
-//! While there are several rings, a client that does not know rings gets the whole of `default`
-//! each time. The sum of a delta would not fit its copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +11,6 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-
-use super::default_part::{DefaultPart, Part};
 
 /// Changes that a node sends to its watchers in a second: a few percent of a core. Further watchers
 /// wait for their turn, and are redirected meanwhile.
@@ -47,59 +42,40 @@ impl Pacer {
     }
 }
 
-/// What a caller says about itself.
-#[derive(Clone, Copy)]
-pub(super) struct Audience {
-    /// The epoch of its map, if it takes deltas.
-    pub(super) have_epoch: Option<u64>,
-    pub(super) knows_rings: bool,
-}
-
 /// The form in which a caller gets a map.
 enum Form {
     Whole(Arc<ShardMap>),
     Delta(Box<v1::MapDelta>),
-    Part(Arc<Part>),
+}
+
+impl Form {
+    fn of(marked: &MarkedMap, delta: Option<v1::MapDelta>) -> Form {
+        match delta {
+            Some(delta) => Form::Delta(Box::new(delta)),
+            None => Form::Whole(marked.map().clone()),
+        }
+    }
 }
 
 /// State shared by all calls for the shard map.
 pub(super) struct MapSender {
     router: Arc<Router>,
     pacer: Pacer,
-    default_part: DefaultPart,
 }
 
 impl MapSender {
     pub(super) fn new(router: Arc<Router>) -> MapSender {
-        MapSender { router, pacer: Pacer::default(), default_part: DefaultPart::default() }
+        MapSender { router, pacer: Pacer::default() }
     }
 
-    /// Answers a single call.
-    pub(super) fn answer(&self, marked: &MarkedMap, audience: Audience) -> v1::WatchMapResponse {
-        let delta = |have| Some(with_all_leaders(marked.since_epoch(have)?, marked.map()));
-        self.response(self.form(marked, audience, delta))
-    }
-
-    /// Chooses the form. `delta` gets the epoch that the caller has named.
-    fn form(
+    /// Answers a single call. `have_epoch` is the epoch of the caller's map, if it takes deltas.
+    pub(super) fn answer(
         &self,
         marked: &MarkedMap,
-        audience: Audience,
-        delta: impl FnOnce(u64) -> Option<v1::MapDelta>,
-    ) -> Form {
-        let mut partial_until = None;
-        if !audience.knows_rings {
-            if let Some(part) = self.default_part.of(marked) {
-                return Form::Part(part);
-            }
-            partial_until = self.router.map().last_epoch_with_rings();
-        }
-        // After the last ring's removal, such a caller still lacks that ring's nodes.
-        match audience.have_epoch.and_then(delta).filter(|it| Some(it.since_epoch) > partial_until)
-        {
-            Some(delta) => Form::Delta(Box::new(delta)),
-            None => Form::Whole(marked.map().clone()),
-        }
+        have_epoch: Option<u64>,
+    ) -> v1::WatchMapResponse {
+        let delta = have_epoch.and_then(|have| marked.since_epoch(have));
+        self.response(Form::of(marked, delta.map(|it| with_all_leaders(it, marked.map()))))
     }
 
     /// Adds cluster time, which a client needs for its first request ids, and the round trip.
@@ -107,7 +83,6 @@ impl MapSender {
         let (mut map, mut delta) = match form {
             Form::Whole(map) => (Some(map.to_proto()), None),
             Form::Delta(delta) => (None, Some(*delta)),
-            Form::Part(part) => (Some(part.map.clone()), None),
         };
         let changed = delta.as_mut().and_then(|delta| delta.changed.as_mut());
         if let Some(sent) = map.as_mut().or(changed) {
@@ -123,15 +98,19 @@ pub(super) struct MapWatcher {
     sender: Arc<MapSender>,
     changes: watch::Receiver<u64>,
     from_epoch: u64,
-    audience: Audience,
+    takes_deltas: bool,
     /// The [`MarkedMap::change`] that the subscriber has.
     sent: Option<u64>,
 }
 
 impl MapWatcher {
-    pub(super) fn new(sender: Arc<MapSender>, from_epoch: u64, audience: Audience) -> MapWatcher {
+    pub(super) fn new(
+        sender: Arc<MapSender>,
+        from_epoch: u64,
+        have_epoch: Option<u64>,
+    ) -> MapWatcher {
         let changes = sender.router.map().watch();
-        MapWatcher { sender, changes, from_epoch, audience, sent: None }
+        MapWatcher { sender, changes, from_epoch, takes_deltas: have_epoch.is_some(), sent: None }
     }
 
     /// Returns the first map after `from_epoch`, then each change. Changes between two calls, and
@@ -143,15 +122,12 @@ impl MapWatcher {
                 match self.sent.replace(marked.change()) {
                     // The first map is not paced: a client gives up on a node that delays it.
                     None if self.from_epoch == 0 || marked.map().epoch().0 > self.from_epoch => {
-                        let form = self.sender.form(&marked, self.audience, |_| None);
+                        let form = Form::of(&marked, None);
                         return Some(self.sender.response(form));
                     }
                     Some(sent) if sent != marked.change() => {
                         let form = self.form(sent, &marked);
-                        // A change of another ring leaves the part as it is.
-                        if !matches!(&form, Form::Part(part) if part.since <= sent) {
-                            return self.change_in_turn(sent, marked, form).await;
-                        }
+                        return self.change_in_turn(sent, marked, form).await;
                     }
                     // From now on, leader changes within the subscriber's epoch are sent too.
                     _ => {}
@@ -171,7 +147,6 @@ impl MapWatcher {
         let bytes = match &form {
             Form::Whole(_) => marked.whole_bytes(),
             Form::Delta(delta) => delta.encoded_len(),
-            Form::Part(part) => part.bytes,
         };
         let wait = self.sender.pacer.book(bytes, Instant::now());
         if !wait.is_zero() {
@@ -186,7 +161,7 @@ impl MapWatcher {
     }
 
     fn form(&self, sent: u64, marked: &MarkedMap) -> Form {
-        self.sender.form(marked, self.audience, |_| marked.since_change(sent))
+        Form::of(marked, self.takes_deltas.then(|| marked.since_change(sent)).flatten())
     }
 }
 
