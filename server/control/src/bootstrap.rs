@@ -33,9 +33,6 @@ use crate::interfaces::{
 };
 use crate::plane::ControlPlane;
 
-/// Default shard count if a node runs a release up to 0.3. It may write the first records, and
-/// a smaller count would then never rise.
-const OLD_SHARDS_DEFAULT: u32 = 16;
 /// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
 /// Interval between join attempts of a node without a cluster.
@@ -421,8 +418,7 @@ fn first_map(
 ) -> v1::ShardMap {
     let replicas = replicas(options);
     let known_by_all = nodes.iter().map(|node| node.newest_version).min();
-    // Releases up to 0.3 report no cores.
-    let has_default_shards = options.shards == 0 && nodes.iter().all(|node| node.cores > 0);
+    let has_default_shards = options.shards == 0;
     let ring = v1::Ring {
         name: layout::DEFAULT_RING.to_owned(),
         regions: options.layout.clone(),
@@ -435,8 +431,7 @@ fn first_map(
         ..Default::default()
     };
     let shards = match options.shards {
-        0 if map.has_default_shards => shard_count::for_new_cluster(&map) as u32,
-        0 => OLD_SHARDS_DEFAULT,
+        0 => shard_count::for_new_cluster(&map) as u32,
         shards => shards,
     };
     let mut next_replica = 0;
@@ -605,11 +600,7 @@ mod tests {
         assert_eq!(leaders(&[16; 3], 0), (vec![1, 2, 3], true));
         assert_eq!(leaders(&[2; 4], 0), (vec![1, 1, 2, 2, 3, 3, 4, 4], true));
         assert_eq!(leaders(&[2], 0), (vec![1, 1, 1], true));
-        // The second cluster has a node of release 0.3.
-        for (cores, shards, count) in [([2, 2, 2], 3, 3), ([2, 0, 2], 0, 16)] {
-            let (leaders, is_default) = leaders(&cores, shards);
-            assert_eq!((leaders.len(), is_default), (count, false));
-        }
+        assert!(!leaders(&[2; 3], 3).1, "a requested count is no default");
     }
 
     #[test]

@@ -29,9 +29,6 @@ use super::reply::try_again;
 /// must not delay the caller for long.
 pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body with which a node acknowledges a map. A controller of 0.4.0 sends no deltas without it.
-const TAKES_DELTAS: &[u8] = &[1];
-
 /// One node's sender of the shard map. It outlasts a term, because the other meta voters relay.
 pub(super) struct Publisher {
     records: Arc<Records>,
@@ -217,12 +214,12 @@ impl Publisher {
 pub(super) fn receive_map(cache: &MapCache, bytes: Bytes) -> Result<Bytes, String> {
     let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
     cache.update_from_proto(&map).map_err(|error| error.to_string())?;
-    Ok(Bytes::from_static(TAKES_DELTAS))
+    Ok(Bytes::new())
 }
 
 /// Like [`receive_map`], for an encoded delta.
 pub(super) fn receive_delta(cache: &MapCache, bytes: Bytes) -> Result<Bytes, String> {
     let delta = v1::MapDelta::decode(bytes).map_err(|error| error.to_string())?;
     cache.apply(&delta).map_err(|error| error.to_string())?;
-    Ok(Bytes::from_static(TAKES_DELTAS))
+    Ok(Bytes::new())
 }

@@ -214,10 +214,6 @@ impl ScanHolds {
         holder: u64,
         keep_ms: u64,
     ) -> Duration {
-        if holder == 0 {
-            self.keep_for(shard, keyspace, version, KEEP);
-            return KEEP;
-        }
         let (mut named, time) = (self.named.lock(), Duration::from_millis(keep_ms).min(2 * KEEP));
         let by_holder = &mut named.entry(shard).or_default().by_holder;
         let last = by_holder.insert((keyspace, holder), (version, Instant::now() + time));

@@ -401,18 +401,10 @@ impl Directory {
             return;
         }
         if let Some(Entry { known, .. }) = self.nodes.get_mut(&claimed.node)
-            && known.version.is_empty()
-            && (known.start_count, known.incarnation) == (claimed.start_count, claimed.incarnation)
-        {
-            // Gossip through a node of release 0.1.0 has lost the versions.
-            known.version.clone_from(&claimed.version);
-            known.newest_version = claimed.newest_version;
-        }
-        if let Some(Entry { known, .. }) = self.nodes.get_mut(&claimed.node)
             && known.region.is_empty()
             && known.start_count == claimed.start_count
         {
-            // Neither the file of peers nor gossip through release 0.2.0 has the region.
+            // The file of peers lacks the region.
             known.region.clone_from(&claimed.region);
         }
         match self.nodes.get(&claimed.node) {
@@ -592,22 +584,6 @@ mod tests {
             let mut changes = DirectoryChanges::default();
             directory.learn_all(std::slice::from_ref(&claimed), now, &mut changes);
             assert_eq!(changes.superseded.is_some(), superseded, "{claimed:?}");
-        }
-    }
-
-    #[test]
-    fn version_comes_from_the_node_itself_if_gossip_lacks_it() {
-        let now = Instant::now();
-        for (sent, recorded) in [("0.3.1", "0.3.1"), ("", "0.1.0")] {
-            let mut directory = directory(1);
-            let with = |version: &str| KnownNode { version: version.to_owned(), ..node(2, 5, 7) };
-            directory.learn_all(&[with("")], now, &mut DirectoryChanges::default());
-            assert_eq!(directory.get(NodeId(2)), Some(&with("")));
-            assert!(directory.check_hello(&hello(with(sent), 1), 2).is_ok());
-            let changes = directory.learn_hello(&hello(with(sent), 1), true, now);
-            assert!(changes.changed.is_empty(), "no connection is reopened");
-            directory.learn_all(&[with("")], now, &mut DirectoryChanges::default());
-            assert_eq!(directory.get(NodeId(2)), Some(&with(recorded)));
         }
     }
 

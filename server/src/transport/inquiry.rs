@@ -12,9 +12,6 @@ use super::frame::{Activity, LinkError};
 use super::hub::Hub;
 use super::{handshake, socket};
 
-/// The reason that a node of release 0.1.0 logs.
-const FOR_FIRST_RELEASE: &str = "a newer node only asked for this node's version; that is normal";
-
 /// A node's description of itself at the time of an inquiry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Introduction {
@@ -42,7 +39,6 @@ async fn inquire(hub: &Hub, address: &str) -> Result<Hello, LinkError> {
     let hello = Hello {
         protocol: PROTOCOL,
         from: Some(KnownNode::default()),
-        refused: FOR_FIRST_RELEASE.to_owned(),
         inquiry: true,
         ..Default::default()
     };

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::peer::Envelope;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::peer::{Envelope, GroupMessage};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::TransportError;
 use coracle_storage_env::Mutant;
@@ -325,8 +325,8 @@ impl LaneQueue {
         if count == 0 {
             return;
         }
-        for receipt in messages.iter().filter(|message| message.call == NO_CALL) {
-            if self.state.lock().on_receipt(receipt, Instant::now()) {
+        for _ in messages.iter().filter(|message| message.call == NO_CALL) {
+            if self.state.lock().on_receipt(Instant::now()) {
                 self.wake.notify_one();
             }
         }
@@ -449,14 +449,14 @@ impl LaneState {
     }
 
     /// Handles a receipt. Returns whether to wake the writer.
-    fn on_receipt(&mut self, receipt: &GroupMessage, now: Instant) -> bool {
+    fn on_receipt(&mut self, now: Instant) -> bool {
         let Some(pacer) = &mut self.pacer else { return false };
         for pending in self.pending.values_mut() {
             if pacer.window.is_in_transit(pending.end) {
                 pending.moved_at = now;
             }
         }
-        pacer.on_receipt(receipt, self.urgent > 0, now);
+        pacer.on_receipt(self.urgent > 0, now);
         self.urgent > 0
     }
 

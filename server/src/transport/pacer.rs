@@ -39,8 +39,8 @@ impl QueuedCall {
 /// The sending state of one connection.
 pub(super) struct Pacer {
     pub(super) window: Window,
-    /// Whether the peer joins pieces; `None` before its first receipt.
-    peer_joins: Option<bool>,
+    /// Whether a receipt has come. Until then, no request is cut into pieces.
+    has_receipt: bool,
     /// The shard that sent the last piece.
     turn: u64,
     /// Shards whose pieces the peer must discard.
@@ -49,7 +49,7 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new(origin: Instant) -> Self {
-        Self { window: Window::new(origin), peer_joins: None, turn: 0, cancelled: Vec::new() }
+        Self { window: Window::new(origin), has_receipt: false, turn: 0, cancelled: Vec::new() }
     }
 
     /// Removes what may leave now from `queue`, whose front is not cancelled. Returns it, and the
@@ -63,11 +63,10 @@ impl Pacer {
         for shard in self.cancelled.drain(..) {
             packer.add(pieces::piece(shard, Bytes::new()));
         }
-        let Some(first) = queue.front() else { return (packer.envelope, calls) };
-        let Some(mut budget) = self.window.budget(now) else { return (packer.envelope, calls) };
-        if self.peer_joins == Some(false) {
-            budget = budget.max(first.bytes_left());
+        if queue.is_empty() {
+            return (packer.envelope, calls);
         }
+        let Some(budget) = self.window.budget(now) else { return (packer.envelope, calls) };
         // The position of each shard's first request that does not fit.
         let mut waiting = BTreeMap::new();
         for (at, queued) in queue.iter_mut().enumerate() {
@@ -81,7 +80,7 @@ impl Pacer {
             }
         }
         // The others soon reach the front, and leave whole.
-        waiting.retain(|_, at| self.peer_joins == Some(true) && queue[*at].bytes_left() > budget);
+        waiting.retain(|_, at| self.has_receipt && queue[*at].bytes_left() > budget);
         let next = waiting.iter().find(|(shard, _)| **shard > self.turn);
         if let Some((shard, at)) = next.or(waiting.first_key_value()) {
             // At least half an envelope, so that small requests cannot starve a large one.
@@ -94,7 +93,7 @@ impl Pacer {
             self.turn = *shard;
         }
         queue.retain(|queued| queued.item.is_some());
-        // With nothing to send, a mark finds out whether the peer joins pieces.
+        // With nothing to send, a mark fetches the first receipt.
         let may_mark = packer.bytes() > 0 || !self.window.is_in_transit(u64::MAX);
         if may_mark && self.window.record_sent(packer.bytes(), !queue.is_empty(), now) {
             packer.add(pieces::mark());
@@ -103,8 +102,8 @@ impl Pacer {
     }
 
     /// Handles the response to a mark.
-    pub(super) fn on_receipt(&mut self, receipt: &GroupMessage, more_waits: bool, now: Instant) {
-        self.peer_joins = Some(receipt.unreachable.is_empty());
+    pub(super) fn on_receipt(&mut self, more_waits: bool, now: Instant) {
+        self.has_receipt = true;
         self.window.record_receipt(more_waits, now);
     }
 
@@ -118,30 +117,8 @@ impl Pacer {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn peer_that_refuses_marks_gets_whole_requests() {
-        let (now, body) = (Instant::now(), Bytes::from(vec![1; 4 << 20]));
-        let message = GroupMessage { call: 1, shard: 3, body, ..Default::default() };
-        let item = Some(Item::Group(message.clone()));
-        let mut queue = VecDeque::from([QueuedCall { call: 1, lingers: false, item, offset: 0 }]);
-        let mut pacer = Pacer::new(now);
-        let (first, _) = pacer.take(&mut queue, now);
-        assert!(matches!(&first.messages[..], [mark] if pieces::is_mark(mark)));
-        assert!(pacer.take(&mut queue, now).0.messages.is_empty());
-
-        let refusal = GroupMessage { unreachable: "no such replica".into(), ..Default::default() };
-        pacer.on_receipt(&refusal, true, now);
-        let (second, calls) = pacer.take(&mut queue, now);
-        assert!(second.messages[0] == message && calls == [1]);
-        assert!(pacer.window.is_in_transit(pacer.window.sent()));
-        let rate_after = |secs| pacer.window.congested_rate(now + Duration::from_secs(secs));
-        assert_eq!(rate_after(3), None, "the connection may carry nothing");
-        assert!(rate_after(5).is_some());
-    }
 
     #[test]
     fn discards_may_exceed_an_envelope() {
@@ -149,7 +126,7 @@ mod tests {
         let item = Some(Item::Group(GroupMessage { call: 1, body, ..Default::default() }));
         let mut queue = VecDeque::from([QueuedCall { call: 1, lingers: false, item, offset: 0 }]);
         let cancelled = (1..100).collect();
-        let mut pacer = Pacer { peer_joins: Some(true), cancelled, ..Pacer::new(now) };
+        let mut pacer = Pacer { has_receipt: true, cancelled, ..Pacer::new(now) };
         pacer.take(&mut queue, now);
         assert!((1..2048).contains(&queue[0].offset), "{}", queue[0].offset);
     }

@@ -9,9 +9,6 @@
 //! | receipt | | the response to a mark: everything before it has arrived |
 //! | piece | the request's | precedes the body of the shard's next request |
 //! | empty piece | the request's | discards the shard's pieces |
-//!
-//! Release 0.2 takes a mark for a request to an unknown shard, and refuses it at once. That serves
-//! as a receipt, and shows that the peer must get no pieces.
 
 use std::collections::BTreeMap;
 

@@ -138,12 +138,7 @@ impl Places {
         }
         let mut changes = Vec::with_capacity(page.changes.len());
         for encoded in &page.changes {
-            let change = decode(keyspace, encoded)?;
-            // Release 0.5.0 ignores the upper version.
-            if change.version > upto {
-                break;
-            }
-            changes.push(change);
+            changes.push(decode(keyspace, encoded)?);
         }
         Ok(changes)
     }

@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{KeyspaceId, Ring, RingId};
+use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::{formats, v1};
-use coracle_raft::apply::history::{PIN_MS_MAX, RETENTION_MS_MIN};
+use coracle_raft::apply::history::RETENTION_MS_MIN;
 use coracle_raft::clock::HybridTime;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
@@ -32,18 +31,12 @@ const RENEW_MS: u64 = 15_000;
 /// Timeout of each request: longer than an election.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_MS: u64 = KEEP.as_millis() as u64;
-/// Age of the oldest version that can be pinned for [`KEEP`], with a margin for the clocks.
-const PINNED_AGE_MS_MAX: u64 = PIN_MS_MAX - KEEP_MS - 1_000;
-/// Age up to which a node extends a pin instead of taking another. A shard has few pins.
-const REPINNED_AGE_MS_MAX: u64 = PINNED_AGE_MS_MAX + KEEP_MS / 2;
 
 /// What this node has last named in a keyspace.
 struct Named {
     version: u64,
     /// The time of the next renewal.
     next: Instant,
-    /// The version that was last pinned.
-    pin: Option<u64>,
 }
 
 /// Renews the versions of this node's scans, and withdraws those of scans that have ended. Never
@@ -90,12 +83,12 @@ async fn run_in(router: &Arc<Router>, ring: RingId, holder: u64) {
                 continue;
             };
             let now = Instant::now();
-            let last = named.entry(id).or_insert(Named { version, next: now, pin: None });
+            let last = named.entry(id).or_insert(Named { version, next: now });
             if version < last.version || now >= last.next {
                 let interval_ms = RENEW_MS.min(keyspace.history_ms.max(RETENTION_MS_MIN) / 4);
                 (last.version, last.next) = (version, now + Duration::from_millis(interval_ms));
                 let keep = until.saturating_duration_since(now);
-                renew(router, map.ring(ring), request(version, keep), &mut last.pin).await;
+                send_to_all(router, map.ring(ring), request(version, keep)).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -122,45 +115,8 @@ fn is_due(history_ms: u64, age_ms: u64) -> bool {
     age_ms >= old_ms(history_ms) && age_ms + KEEP_MS >= history_ms
 }
 
-/// Names a version to all leaders. If one holds nothing for scans, it also pins the version on all
-/// shards, since that node may come to lead any.
-async fn renew(
-    router: &Arc<Router>,
-    ring: Ring<'_>,
-    request: v1::PinVersionRequest,
-    pinned: &mut Option<u64>,
-) {
-    let (version, errors) = (request.version, send_to_all(router, ring, request.clone()).await);
-    // An earlier release takes the request for a pin, and refuses its end or its version.
-    let is_refusal =
-        |reason: &Reason| matches!(reason, Reason::InvalidArgument | Reason::VersionGone);
-    let active = router.map().current().map_or(0, |map| map.active_version());
-    if active >= formats::FLOOR && !errors.iter().any(is_refusal) {
-        return;
-    }
-    let (pin, until_ms) = next_pin(*pinned, version, router.now_ms());
-    let request = v1::PinVersionRequest { version: pin, until_ms, ..request };
-    let errors = send_to_all(router, ring, request).await;
-    // A shard that has lost an earlier scan's version may still have this one.
-    *pinned = Some(pin).filter(|pin| *pin >= version || !errors.contains(&Reason::VersionGone));
-}
-
-/// Returns the version and end of the pin for a scan. A pin also keeps all later versions, so the
-/// `last` one serves while it can be extended.
-fn next_pin(last: Option<u64>, version: u64, now_ms: u64) -> (u64, u64) {
-    let aged = |age_ms: u64| HybridTime::at_ms(now_ms.saturating_sub(age_ms)).0;
-    let wanted = version.max(aged(PINNED_AGE_MS_MAX));
-    let pin = last.filter(|last| (aged(REPINNED_AGE_MS_MAX)..=wanted).contains(last));
-    let pin = pin.unwrap_or(wanted);
-    (pin, now_ms.min(HybridTime(pin).ms() + PINNED_AGE_MS_MAX) + KEEP_MS)
-}
-
-/// Sends a `PinVersionRequest` to all leaders of a ring. Returns the reasons of those that fail.
-async fn send_to_all(
-    router: &Arc<Router>,
-    ring: Ring<'_>,
-    request: v1::PinVersionRequest,
-) -> Vec<Reason> {
+/// Sends a `PinVersionRequest` to all leaders of a ring.
+async fn send_to_all(router: &Arc<Router>, ring: Ring<'_>, request: v1::PinVersionRequest) {
     let (version, mut requests) = (request.version, Vec::new());
     for shard in ring.shards() {
         let route = Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
@@ -169,35 +125,16 @@ async fn send_to_all(
     let timeout = router.timing().stretch(TIMEOUT, 2);
     let send = |request| async move {
         let ctx = RequestContext::internal(timeout);
-        let fault = router.execute(Operation::PinVersion(request), &ctx).await.err()?;
-        tracing::debug!(version, %fault, "cannot renew a scan's version");
-        Some(fault.reason)
+        if let Err(fault) = router.execute(Operation::PinVersion(request), &ctx).await {
+            tracing::debug!(version, %fault, "cannot renew a scan's version");
+        }
     };
-    let errors = stream::iter(requests).map(send).buffer_unordered(FAN_OUT_MAX);
-    errors.filter_map(std::future::ready).collect().await
+    stream::iter(requests).for_each_concurrent(FAN_OUT_MAX, send).await;
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_series_of_scans_or_a_long_one_takes_few_pins() {
-        for is_long in [false, true] {
-            let (mut pins, mut last) = (BTreeMap::new(), None);
-            for now_ms in (1_000_000..5_000_000).step_by(RENEW_MS as usize) {
-                let version = HybridTime::at_ms(if is_long { 990_000 } else { now_ms - OLD_MS }).0;
-                let (pin, until_ms) = next_pin(last, version, now_ms);
-                assert!(until_ms >= now_ms + KEEP_MS / 2);
-                assert!(until_ms < HybridTime(pin).ms() + PIN_MS_MAX);
-                assert!(is_long || pin <= version);
-                last = Some(pin);
-                pins.insert(pin, until_ms);
-                pins.retain(|_, until_ms| *until_ms > now_ms);
-                assert!(pins.len() <= 3, "{pins:?}");
-            }
-        }
-    }
 
     #[test]
     fn version_is_named_well_before_it_leaves_the_history() {

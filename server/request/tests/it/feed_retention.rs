@@ -140,31 +140,28 @@ async fn cursors_read_before_a_seek_do_not_undo_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_reads_the_cursors_for_all_unless_it_is_old() {
-    for is_old in [false, true] {
-        let ((nodes, old), stop) = (subscribed().await, CancellationToken::new());
-        nodes.net.has_old_polls.store(is_old, Ordering::SeqCst);
-        let new = write(&nodes.one, 1, "a").await;
-        seek(&nodes.one, new).await;
-        let [_, two] = [&nodes.one, &nodes.two].map(|node| {
-            let retention = retention(node, false);
-            tokio::spawn(retention.clone().run(stop.clone()));
-            retention
-        });
-        let group = nodes.two.host.group(ShardId(3)).unwrap();
-        sleep(Duration::from_secs(11)).await;
-        assert_eq!(group.holds()[0].version, new);
+async fn one_node_reads_the_cursors_for_all() {
+    let ((nodes, old), stop) = (subscribed().await, CancellationToken::new());
+    let new = write(&nodes.one, 1, "a").await;
+    seek(&nodes.one, new).await;
+    let [_, two] = [&nodes.one, &nodes.two].map(|node| {
+        let retention = retention(node, false);
+        tokio::spawn(retention.clone().run(stop.clone()));
+        retention
+    });
+    let group = nodes.two.host.group(ShardId(3)).unwrap();
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(group.holds()[0].version, new);
 
-        // Without a free slot, node 2 cannot scan.
-        let take_slot = || nodes.two.router.admission().open_scan(Origin::Node).ok();
-        let _slots: Vec<_> = std::iter::from_fn(take_slot).take_while(|_| !is_old).collect();
-        seek(&nodes.one, old).await;
-        sleep(Duration::from_secs(12)).await;
-        assert_eq!((group.holds()[0].version, group.holds()[0].keep_ms), (old, 3_600_000));
-        assert!(two.has_subscription("", "mailer"));
-        stop.cancel();
-        nodes.stop().await;
-    }
+    // Without a free slot, node 2 cannot scan.
+    let take_slot = || nodes.two.router.admission().open_scan(Origin::Node).ok();
+    let _slots: Vec<_> = std::iter::from_fn(take_slot).collect();
+    seek(&nodes.one, old).await;
+    sleep(Duration::from_secs(12)).await;
+    assert_eq!((group.holds()[0].version, group.holds()[0].keep_ms), (old, 3_600_000));
+    assert!(two.has_subscription("", "mailer"));
+    stop.cancel();
+    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -324,23 +324,20 @@ async fn a_watch_of_one_key_needs_no_other_shard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_watch_gets_its_first_change_promptly_also_from_an_old_leader() {
-    for is_old in [false, true] {
-        let (nodes, mut readers) = (Nodes::start().await, Vec::new());
-        nodes.net.has_old_polls.store(is_old, Ordering::SeqCst);
-        let keys = (0..).map(|number| format!("key-{number}"));
-        for key in keys.filter(|key| shard_of("", key) > 2).take(20) {
-            let mut reader = Reader::open(&nodes.one, only(&key)).await;
-            let (_, version) = write(&nodes.two, &key, "v").await;
-            let written_at = Instant::now();
-            let changes = reader.find(|response| !response.changes.is_empty()).await.changes;
-            assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [version]);
-            let delay = written_at.elapsed();
-            assert!(delay < Duration::from_millis(50), "{key} after {delay:?}, old: {is_old}");
-            readers.push(reader);
-        }
-        nodes.stop().await;
+async fn a_new_watch_gets_its_first_change_promptly() {
+    let (nodes, mut readers) = (Nodes::start().await, Vec::new());
+    let keys = (0..).map(|number| format!("key-{number}"));
+    for key in keys.filter(|key| shard_of("", key) > 2).take(20) {
+        let mut reader = Reader::open(&nodes.one, only(&key)).await;
+        let (_, version) = write(&nodes.two, &key, "v").await;
+        let written_at = Instant::now();
+        let changes = reader.find(|response| !response.changes.is_empty()).await.changes;
+        assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [version]);
+        let delay = written_at.elapsed();
+        assert!(delay < Duration::from_millis(50), "{key} after {delay:?}");
+        readers.push(reader);
     }
+    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

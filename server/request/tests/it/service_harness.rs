@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::formats::NEWEST;
-use coracle_proto::peer::{FeedRequest, StepsRequest, feed_request};
+use coracle_proto::peer::StepsRequest;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -128,8 +128,6 @@ pub(crate) struct TestNet {
     pub(crate) forwards: AtomicUsize,
     /// The number of steps in each forwarded list.
     pub(crate) step_lists: Mutex<Vec<usize>>,
-    /// Whether receivers ignore the fields of polls that 0.4.0 lacks.
-    pub(crate) has_old_polls: AtomicBool,
     /// Delay of the answers to polls and reads of changes.
     pub(crate) feed_delay_ms: AtomicU64,
     /// Reason with which the next forwarded request is rejected.
@@ -149,7 +147,7 @@ pub(crate) struct TestNet {
 impl TestNet {
     async fn serve_feed(&self, from: NodeId, to: NodeId, body: Bytes) -> Result<Bytes, String> {
         let feed = self.feeds.lock()[&to].clone();
-        let answer = feed.serve_forwarded(from, self.as_received(body)).await;
+        let answer = feed.serve_forwarded(from, body).await;
         if let delay @ 1.. = self.feed_delay_ms.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(delay)).await;
         }
@@ -161,16 +159,6 @@ impl TestNet {
         let steps = StepsRequest::decode(body).expect("a valid request").steps.len();
         self.step_lists.lock().extend((steps > 0).then_some(steps));
         steps > 0
-    }
-
-    fn as_received(&self, body: Bytes) -> Bytes {
-        let mut request = FeedRequest::decode(body).expect("a valid request");
-        if let Some(feed_request::Kind::Poll(poll)) = &mut request.kind
-            && self.has_old_polls.load(Ordering::SeqCst)
-        {
-            (poll.ranges, poll.subscriptions) = (None, None);
-        }
-        request.encode_to_vec().into()
     }
 }
 

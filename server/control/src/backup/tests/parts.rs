@@ -39,8 +39,6 @@ struct Shards {
     feed: Arc<Feed>,
     /// Whether the shards split and merge between any two pages.
     reshape: bool,
-    /// Whether they ignore the upper version, as release 0.5.0 does.
-    are_old: bool,
     /// Sent changes after which they stop answering.
     stall_after: Option<u64>,
     pages: AtomicU64,
@@ -112,12 +110,11 @@ impl ChangeFeed for Shards {
         let KeyspaceArc { start, end, .. } = place.arc;
         let is_split = self.reshape && self.pages.fetch_add(1, SeqCst) % 3 == 1;
         let end = if is_split { start.wrapping_add(WIDTH / 2) } else { end };
-        let limit = if self.are_old { u64::MAX } else { upto };
-        let mut changes = self.between((start, end), place.after, limit);
+        let mut changes = self.between((start, end), place.after, upto);
         let more = changes.len() > PAGE_CHANGES;
         changes.truncate(PAGE_CHANGES);
         self.sent.fetch_add(if keys_only { 0 } else { changes.len() as u64 }, SeqCst);
-        let upto = if more { changes[PAGE_CHANGES - 1].version } else { limit };
+        let upto = if more { changes[PAGE_CHANGES - 1].version } else { upto };
         let changes = changes.iter().map(|change| change.encode_to_vec().into()).collect();
         ready(Ok(peer::ChangesResponse { end, changes, upto, more, last_key: Bytes::new() }))
             .boxed()
@@ -206,16 +203,14 @@ async fn a_backlog_on_many_shards_is_read_once_although_a_node_refuses_its_parts
 }
 
 #[tokio::test]
-async fn a_keys_changes_ascend_through_the_files_across_splits_merges_and_old_leaders() {
-    for are_old in [false, true] {
-        let (node, nodes) = start().await;
-        let shards = Shards { reshape: true, are_old, ..Shards::default() }.fill(0, 1);
-        node.plane.set_change_feed(shards.clone());
-        let written = ask(&node, whole(1_500)).await.unwrap();
-        assert!(written.files.len() > 50);
-        check_files(&nodes, &shards, written.files, 1_500).await;
-        assert_eq!(shards.sent.load(SeqCst) > 1_500, are_old);
-    }
+async fn a_keys_changes_ascend_through_the_files_across_splits_and_merges() {
+    let (node, nodes) = start().await;
+    let shards = Shards { reshape: true, ..Shards::default() }.fill(0, 1);
+    node.plane.set_change_feed(shards.clone());
+    let written = ask(&node, whole(1_500)).await.unwrap();
+    assert!(written.files.len() > 50);
+    check_files(&nodes, &shards, written.files, 1_500).await;
+    assert!(shards.sent.load(SeqCst) <= 1_500);
 }
 
 #[tokio::test]
