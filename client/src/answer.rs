@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::v1;
-use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use crate::mark::WriteMark;
 use crate::topology::{NodeId, ShardId};
@@ -156,18 +155,6 @@ pub struct Counter {
     pub value: i64,
     /// The write.
     pub written: Written,
-}
-
-/// Returns whether a failed condition's current value may be missing. Nodes of the first release
-/// return an empty value if a retry arrives after the version has left the keyspace's history.
-pub(crate) fn value_may_be_missing(answer: &Answer) -> bool {
-    let (current, served) = match answer {
-        Answer::Put(put) if !put.applied => (&put.current, &put.served),
-        Answer::Delete(delete) if !delete.applied => (&delete.current, &delete.served),
-        _ => return false,
-    };
-    let is_empty = current.as_ref().is_some_and(|current| current.value.is_empty());
-    is_empty && served.is_some_and(|served| served.decided_before)
 }
 
 impl Entry {

@@ -19,7 +19,6 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::answer::value_may_be_missing;
 use crate::attempts::{AttemptError, Attempts, Effect, Target};
 use crate::busy::BusyEntities;
 use crate::cache_store::{CacheSettings, CacheStore};
@@ -384,10 +383,6 @@ impl<'a> RetryLoop<'a> {
             Ok(Answer::Error(error)) => {
                 let fault = Fault::from_pipeline(&error);
                 Err(self.classify(route, (node, era), fault))
-            }
-            Ok(answer) if value_may_be_missing(&answer) => {
-                let message = "the compared value is no longer retained";
-                Err(self.classify(route, (node, era), Fault::new(Reason::VersionGone, message)))
             }
             Ok(answer) => {
                 self.observe(era, &answer);

@@ -91,8 +91,8 @@ impl Batcher {
             Ok(outcome) if outcome.applied.is_some() => Sent::Applied,
             Ok(_) => Sent::Mismatch,
             Err(error) => {
-                // An upgrade is not finalized, or the keys are covered by several grants.
-                if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NotAllowed) {
+                // The keys are covered by several grants.
+                if error.kind() == ErrorKind::NotAllowed {
                     self.is_off.store(true, Ordering::Relaxed);
                 }
                 Sent::Failed(error)

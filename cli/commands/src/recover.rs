@@ -57,10 +57,6 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
         compare::check_lost(&view.cluster_id, &stopped, &args, output).await?;
     }
     if view.may_lose_keys() {
-        // Nodes of release 0.3.0 name none in the survey.
-        if urls.is_empty() && has_meta {
-            urls.extend(recorded_backups(&admin, &name).await);
-        }
         view.comparison = Comparison::read(&view.kept, urls.clone(), &args, global).await;
     }
     if args.dry_run {

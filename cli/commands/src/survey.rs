@@ -119,15 +119,9 @@ impl Miss {
         }
     }
 
-    /// Returns whether the node's version lacks the request.
-    pub(crate) fn is_unsupported(&self) -> bool {
-        matches!(self, Miss::Failed(error) if error.kind() == ErrorKind::Unsupported)
-    }
-
     pub(crate) fn text(&self) -> String {
         match self {
             Miss::Late(limit) => format!("no answer within {}", duration(*limit)),
-            _ if self.is_unsupported() => "the node's version lacks this request".to_owned(),
             Miss::Failed(error) => error.to_string(),
         }
     }

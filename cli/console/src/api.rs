@@ -24,7 +24,6 @@ use coracle_cli_commands::doctor::wire_json;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::pinned::Pinned;
-use coracle_client::ErrorKind;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -258,7 +257,6 @@ impl Api {
                 Some(Err(error)) if is_refusal(&error) => {
                     return Err(Failure::call(format!("read the history of n{id}"), &error));
                 }
-                Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Err("unsupported"),
                 _ => Err("down"),
             };
             answers.push((id.0, answer));

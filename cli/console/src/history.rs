@@ -259,9 +259,9 @@ mod tests {
     }
 
     #[test]
-    fn restarted_and_older_nodes_leave_gaps() {
+    fn restarted_and_silent_nodes_leave_gaps() {
         let (steady, restarted) = (history(&[13, 23, 33, 43], 9), history(&[36], 5));
-        let answers = [(1, Ok(steady)), (2, Ok(restarted)), (3, Err("unsupported"))];
+        let answers = [(1, Ok(steady)), (2, Ok(restarted)), (3, Err("down"))];
         let view = view(&answers, &Kept::new(), false);
         assert_eq!(view.times_ms, [10_000, 20_000, 30_000]);
         assert_eq!(view.cluster.requests_per_second, [Some(10.0), Some(10.0), Some(20.0)]);
@@ -271,10 +271,7 @@ mod tests {
             (Some(1_000), None)
         );
         assert_eq!(view.nodes[1].series.errors_per_second, [None, None, Some(0.0)]);
-        assert_eq!(
-            (view.nodes[2].state, view.nodes[2].series.memory_bytes[2]),
-            ("unsupported", None)
-        );
+        assert_eq!((view.nodes[2].state, view.nodes[2].series.memory_bytes[2]), ("down", None));
         assert_eq!(view.heat[2], [Heat(7, 0.5, 1.0, 20.0, 0.0)]);
         assert_eq!((view.leader_changes.len(), view.leader_changes[0].noticed_ms), (1, 5));
     }

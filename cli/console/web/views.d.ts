@@ -44,7 +44,7 @@ export interface TopList<Item> extends List<Item> {
   missingNodes: { id: number; state: Absence }[];
 }
 
-export type Absence = "down" | "unsupported" | "refused";
+export type Absence = "down" | "refused";
 
 /** The content of each `GET` route. Its name is the document's kind. */
 export interface Reads {
@@ -183,7 +183,7 @@ export interface History {
   timesMs: number[];
   /** Sums over the nodes that have a sample, which may not be all. */
   cluster: Series;
-  nodes: (Series & { id: number; state: "up" | "down" | "unsupported" })[];
+  nodes: (Series & { id: number; state: "up" | "down" })[];
   /** The names of the problems that any node found. */
   problems: string[][];
   /**

@@ -23,7 +23,7 @@ pub use update::{AuditUpdate, LimitUpdate};
 pub use usage::{CallerUsage, Erasure, ErasurePage, ErasureRecorded, NodeUsage, Usage};
 
 use super::{Admin, Effect, RpcFuture};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::pipeline::Pipeline;
 
 /// Timeout per node of a call that involves all nodes. The server waits up to 10 s for them.
@@ -108,15 +108,9 @@ impl Access {
         self.change(Change::SetLimit(limit.to_wire())).await
     }
 
-    /// Changes some settings of a limit, or adds it. With release 0.2.0 this reads the policy and
-    /// replaces the limit, which is not atomic and needs [`Role::Admin`] on all keyspaces.
+    /// Changes some settings of a limit, or adds it.
     pub async fn update_limit(&self, update: &LimitUpdate) -> Result<PolicyChanged, Error> {
-        match self.change(Change::UpdateLimit(update.to_wire())).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                self.set_limit(&update.complete(self.policy().await?.limits)).await
-            }
-            result => result,
-        }
+        self.change(Change::UpdateLimit(update.to_wire())).await
     }
 
     /// Removes a limit.
@@ -136,15 +130,9 @@ impl Access {
         self.change(Change::SetAudit(rule.to_wire())).await
     }
 
-    /// Changes some of what is audited in a keyspace. With release 0.2.0 this reads the policy and
-    /// replaces the rule, which is not atomic.
+    /// Changes some of what is audited in a keyspace.
     pub async fn update_audit(&self, update: &AuditUpdate) -> Result<PolicyChanged, Error> {
-        match self.change(Change::UpdateAudit(update.to_wire())).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                self.set_audit(&update.complete(&self.policy().await?.audit_rules)).await
-            }
-            result => result,
-        }
+        self.change(Change::UpdateAudit(update.to_wire())).await
     }
 
     /// Asks whether the policy allows what `wanted` would allow, and by which grant.

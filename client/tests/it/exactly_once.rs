@@ -51,18 +51,6 @@ async fn condition_is_reevaluated_if_the_compared_value_is_gone() {
     let result = kv.put("k", "mine").if_version(Version(1)).await.expect("an answer");
     let Cas::Mismatch { current: Some(current), .. } = result else { panic!("{result:?}") };
     assert_eq!((&current.value[..], current.version), (&b"theirs"[..], theirs));
-
-    // Servers of the first release return an empty value instead. Only a first attempt's empty
-    // value can be trusted.
-    let empty = kv.put("k", "").await.expect("a put").version;
-    cluster.take_requests();
-    cluster.script(N1, [Act::LoseAnswer]);
-    let result = kv.delete("k").if_version(theirs).await.expect("an answer");
-    let Cas::Mismatch { current: Some(current), .. } = result else { panic!("{result:?}") };
-    assert_eq!((current.value.len(), current.version), (0, empty));
-    let sent = cluster.take_requests().into_iter().map(|sent| sent.request_id.expect("a write"));
-    let [lost, retry, fresh] = sent.collect::<Vec<_>>()[..] else { panic!("three requests") };
-    assert!(lost == retry && retry != fresh, "{lost}, {retry}, {fresh}");
 }
 
 #[tokio::test(start_paused = true)]

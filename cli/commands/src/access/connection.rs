@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use coracle_client::admin::access::{ALL_KEYSPACES, Access, Policy, PolicyChanged};
-use coracle_client::{Client, Error, ErrorKind};
+use coracle_client::{Client, Error};
 use serde::Serialize;
 
 use crate::admin::client;
@@ -89,14 +89,7 @@ impl Change {
 
 /// Builds the error for a failed call of the access service.
 pub(super) fn failure(what: impl Display, error: &Error) -> Failure {
-    let mut failure = Failure::change(&what, error);
-    if error.kind() == ErrorKind::Unsupported {
-        // A node that lacks the service sends no message.
-        let cause = printable(error.to_string().trim());
-        failure.what = format!("cannot {what}: a node's release is too old: {cause}");
-        failure.next = Some("upgrade all nodes; coracle node ls -o wide shows versions".to_owned());
-    }
-    failure
+    Failure::change(&what, error)
 }
 
 /// Decodes a key or prefix argument. A missing one is empty.

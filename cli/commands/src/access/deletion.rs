@@ -1,7 +1,7 @@
 //! Words what the access policy loses when a keyspace is deleted.
 
+use coracle_client::Admin;
 use coracle_client::admin::access::{AuditRule, Grant, Limit};
-use coracle_client::{Admin, ErrorKind};
 
 use crate::output::count_of;
 
@@ -9,7 +9,6 @@ use crate::output::count_of;
 pub(crate) async fn warning(admin: &Admin, keyspace: &str) -> Option<String> {
     let ended = match admin.access().policy().await {
         Ok(policy) => list(keyspace, &policy.grants, &policy.limits, &policy.audit_rules)?,
-        Err(error) if error.kind() == ErrorKind::Unsupported => return None,
         // The administrator of one keyspace may delete it, but not read the policy.
         Err(_) => "any grants, limits and audit rule".to_owned(),
     };

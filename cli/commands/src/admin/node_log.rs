@@ -1,6 +1,6 @@
 //! Implements `coracle node log`, which changes a node's log level for a limited time.
 
-use coracle_client::{Client, ErrorKind};
+use coracle_client::Client;
 use serde::Serialize;
 
 use crate::args::NodeLog;
@@ -30,13 +30,8 @@ pub(super) async fn run(client: &Client, args: NodeLog, output: &Output) -> Resu
         );
     };
     let changed = admin.diagnosis().set_log_level(&member.address, &level, lasts).await;
-    let configured = changed.map_err(|error| match error.kind() {
-        ErrorKind::Unsupported => {
-            Failure::failed(format!("n{node} runs a version whose log level is fixed"))
-                .next("upgrade it, or restart it with another --log")
-        }
-        _ => Failure::change(format!("set the log level of n{node}"), &error),
-    })?;
+    let configured = changed
+        .map_err(|error| Failure::change(format!("set the log level of n{node}"), &error))?;
     let for_ms = lasts.as_millis() as u64;
     let view = LogLevelView { node: node.0, level: &level, for_ms, configured: &configured };
     output.item("NodeLogLevel", &view, || {

@@ -49,15 +49,7 @@ pub async fn run(command: args::Upgrade, global: &Global, output: &Output) -> Re
 }
 
 async fn read(admin: &Admin) -> Result<Upgrade, Failure> {
-    admin.upgrade().await.map_err(|error| {
-        let failure = Failure::call("read the state of the upgrade", &error);
-        match error.reason() {
-            Some("UNSUPPORTED") => {
-                failure.next("the contacted node runs an older release: upgrade every node first")
-            }
-            _ => failure,
-        }
-    })
+    admin.upgrade().await.map_err(|error| Failure::call("read the state of the upgrade", &error))
 }
 
 fn check_ready(upgrade: &Upgrade) -> Result<(), Failure> {

@@ -62,10 +62,6 @@ pub(super) async fn run(
             _ => failure,
         }
     })?;
-    if settings.continuous && !backup.settings.continuous {
-        let what = format!("backup {name} is not continuous: a node's release has only bases");
-        return Err(Failure::failed(what).next("upgrade every node; coracle upgrade finalize"));
-    }
     if let Some(note) = before.and_then(|it| change_note(&it, &backup.settings)) {
         output.note(&note);
     }

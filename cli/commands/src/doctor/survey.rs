@@ -104,14 +104,13 @@ impl Survey {
         self.members().all(|node| steady.contains(&node.id))
     }
 
-    /// Returns the diagnosis of the node that heard most, or `None` if no node answered. If a node
-    /// is too old to make one, this program's own diagnosis competes with those of the others.
+    /// Returns the diagnosis of the node that heard most, or `None` if no node answered. If none has
+    /// made one, this program does.
     pub(super) async fn diagnosis(&self, client: &Client, global: &Global) -> Option<Diagnosis> {
         let address = self.reports.keys().next()?;
-        let answers = || self.reports.values().map(|report| &report.diagnosis);
-        let mut candidates: Vec<Diagnosis> = answers().flatten().cloned().collect();
-        let has_old_node = answers().any(|it| it.as_ref().is_err_and(Miss::is_unsupported));
-        if has_old_node || candidates.is_empty() {
+        let answers = self.reports.values().map(|report| &report.diagnosis);
+        let mut candidates: Vec<Diagnosis> = answers.flatten().cloned().collect();
+        if candidates.is_empty() {
             let (admin, timeout) = (client.admin().diagnosis(), global.timeout);
             // Without the meta group this fails, and the operations stay unknown.
             let list = within(timeout.unwrap_or(STATUS_TIMEOUT), admin.wire_operations(address));

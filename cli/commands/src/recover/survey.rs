@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_client::{Admin, Error, ErrorKind};
+use coracle_client::{Admin, Error};
 use coracle_proto::layout::DEFAULT_RING;
 use coracle_proto::{rings, v1};
 
@@ -241,11 +241,5 @@ fn may_hold_data(map: &v1::ShardMap, node: &v1::Node) -> bool {
 
 /// Returns a failure if the error is from a node that runs.
 fn refusal(node: &str, error: &Error) -> Option<Failure> {
-    let failure = Failure::call(format!("survey {node}"), error);
-    match error.kind() {
-        ErrorKind::Unsupported => {
-            Some(failure.next("restart each remaining node with this release of coracle"))
-        }
-        _ => is_refusal(error).then_some(failure),
-    }
+    is_refusal(error).then(|| Failure::call(format!("survey {node}"), error))
 }

@@ -111,15 +111,8 @@ impl Control for Client {
         let backups = self.admin().backups();
         let TargetRing { name, regions, abroad, .. } = ring.clone();
         let ring = RestoreRing { name, regions, accept_abroad: abroad.is_accepted };
-        let begun = call(|| backups.begin_restore_in(&ring, request)).await.map_err(|error| {
-            let failure = Failure::change("begin the restore", &error);
-            match error.kind() {
-                ErrorKind::Unsupported => {
-                    failure.next("upgrade all nodes; coracle node ls -o wide shows versions")
-                }
-                _ => failure,
-            }
-        })?;
+        let begun = call(|| backups.begin_restore_in(&ring, request)).await;
+        let begun = begun.map_err(|error| Failure::change("begin the restore", &error))?;
         let ids = begun.keyspaces.into_iter().map(|it| (it.info.name, it.info.id)).collect();
         Ok(begun.job.map(|job| Recorded { id: job.id, position: begun.position, ids }))
     }

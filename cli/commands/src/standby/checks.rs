@@ -54,7 +54,8 @@ impl Checks<'_> {
                 Err(failure) => return Err(failure),
             }
             if !is_retired {
-                self.check_primary(primary, &backup.settings.name).await?;
+                check(primary, "switch over", Step::CheckRetire(backup.settings.name.clone()))
+                    .await?;
             }
         }
         self.check_standby(primary.is_some(), backup).await.map_err(|failure| match is_retired {
@@ -104,31 +105,15 @@ impl Checks<'_> {
         })
     }
 
-    async fn check_primary(&self, primary: &Client, backup: &str) -> Result<(), Failure> {
-        if !check(primary, "switch over", Step::CheckRetire(backup.to_owned())).await? {
-            self.output.note(
-                "warning: a node of the primary runs 0.3.0, so it was not checked that all nodes \
-                 respond and that the deltas are current",
-            );
-        }
-        Ok(())
-    }
-
     async fn check_standby(&self, is_switchover: bool, backup: &OwnBackup) -> Result<(), Failure> {
         let Checks { args, client, plan, .. } = *self;
         if let Some(obstacle) = plan.obstacle.as_ref().filter(|_| is_switchover && plan.is_blocked)
         {
             return Err(Stop::gap(printable(obstacle)).into());
         }
-        let knows_open = check_state(client, args, plan.end.0, &plan.end.1).await?;
+        check_state(client, args, plan.end.0, &plan.end.1).await?;
         let next = "remove the cause, give another --to, or pass --no-backup";
-        let knows_backup = backup.check(client).await.map_err(|stop| with_next(stop, next))?;
-        if !(knows_open && knows_backup) {
-            self.output.note(
-                "warning: a node of the standby runs 0.3.0, so --to, the backup key and the \
-                 primary's revocations were not checked against its nodes",
-            );
-        }
+        backup.check(client).await.map_err(|stop| with_next(stop, next))?;
         if self.origin.gone.is_some() {
             return Ok(());
         }
@@ -161,13 +146,13 @@ impl Checks<'_> {
 }
 
 /// Refuses to open the standby with the state of `version`. A promotion repeats this with the
-/// state that it has reached. Returns false if a node does not know the check.
+/// state that it has reached.
 pub(super) async fn check_state(
     client: &Client,
     args: &PromoteArgs,
     version: u64,
     state: &State,
-) -> Result<bool, Stop> {
+) -> Result<(), Stop> {
     decide::check_without(&decide::lossy(state), &args.without)?;
     // The command starts the backup under the primary's policy.
     let needs_caller = args.to.is_some();

@@ -48,10 +48,9 @@ impl OwnBackup {
         Ok(OwnBackup { to, settings, is_encrypted, accepts_plain: args.accept_plain })
     }
 
-    /// Refuses a backup that the nodes cannot write, or only in plain text. Returns false if a node
-    /// does not know the check.
-    pub(super) async fn check(&self, client: &Client) -> Result<bool, Stop> {
-        let Some(to) = &self.to else { return Ok(true) };
+    /// Refuses a backup that the nodes cannot write, or only in plain text.
+    pub(super) async fn check(&self, client: &Client) -> Result<(), Stop> {
+        let Some(to) = &self.to else { return Ok(()) };
         let (name, url) = (self.settings.name.clone(), to.to_string());
         let encrypted = self.is_encrypted || (!self.accepts_plain && encrypts_data(client).await?);
         let step = v1::CheckBackupStep { name, url, encrypted };

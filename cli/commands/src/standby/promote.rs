@@ -352,7 +352,7 @@ impl Promotion<'_> {
     /// Repeats the checks of the plan's state with the one that the standby has reached.
     async fn check_applied(&self) -> Result<(), Stop> {
         let (follower, state) = (&self.follower, self.follower.applied_state().await?);
-        check_state(follower.client, self.args, follower.position.applied, &state).await.map(drop)
+        check_state(follower.client, self.args, follower.position.applied, &state).await
     }
 
     fn note(&self, text: &str) {

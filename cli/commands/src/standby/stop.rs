@@ -21,10 +21,6 @@ pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a call is repeated. It is short, because writes may be waiting for a promotion.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The words with which release 0.3.0 refuses a step that only checks. It sends no cause, and all
-/// later releases know these steps.
-const UNKNOWN_STEP: &str = "the step is missing or unknown to this version";
-
 /// Why a follower cannot go on.
 #[derive(Debug)]
 pub(super) enum Stop {
@@ -144,10 +140,7 @@ pub(super) async fn change(
     call(what, || admin.change_standby(fence, step.clone())).await
 }
 
-/// Performs a step that only checks. Returns false if a node of 0.3.0 does not know it.
-pub(super) async fn check(client: &Client, what: &str, step: Step) -> Result<bool, Stop> {
-    match change(client, what, 0, step).await {
-        Err(Stop::Failed(failure)) if failure.what.contains(UNKNOWN_STEP) => Ok(false),
-        result => result.map(|_| true),
-    }
+/// Performs a step that only checks.
+pub(super) async fn check(client: &Client, what: &str, step: Step) -> Result<(), Stop> {
+    change(client, what, 0, step).await.map(drop)
 }

@@ -26,8 +26,6 @@ pub(super) struct NodeReading {
 pub(super) enum Absence {
     /// It did not answer.
     Down,
-    /// Its version does not report activity.
-    Unsupported,
     /// It does not accept the caller.
     Refused(Error),
 }
@@ -74,7 +72,6 @@ impl Reading {
 impl Absence {
     fn of(error: Error) -> Absence {
         match error.kind() {
-            ErrorKind::Unsupported => Absence::Unsupported,
             ErrorKind::NotAllowed | ErrorKind::Unauthenticated => Absence::Refused(error),
             _ => Absence::Down,
         }
@@ -87,18 +84,7 @@ impl NodeReading {
         match self.activity {
             Ok(_) => "up",
             Err(Absence::Down) => "down",
-            Err(Absence::Unsupported) => "unsupported",
             Err(Absence::Refused(_)) => "refused",
-        }
-    }
-
-    /// Returns the node's state for people.
-    pub(super) fn describe(&self) -> String {
-        match self.activity {
-            Err(Absence::Unsupported) => {
-                format!("runs {}", self.version().unwrap_or("an older version"))
-            }
-            _ => self.state().to_owned(),
         }
     }
 

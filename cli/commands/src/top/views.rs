@@ -65,7 +65,7 @@ pub(super) fn nodes(before: &Reading, now: &Reading) -> Vec<NodeView> {
         NodeView {
             id: id.0,
             state: node.state(),
-            state_text: node.describe(),
+            state_text: node.state().to_owned(),
             version: node.version().map(str::to_owned),
             requests_per_second: interval.map(|it| it.rate(|method| method.requests)),
             errors_per_second: interval.map(|it| it.rate(|method| method.errors)),
@@ -357,7 +357,7 @@ mod tests {
         let activity = Ok(NodeActivity::from_wire(activity));
         let nodes = [
             NodeReading { status: status("0.2.0", 5), activity },
-            NodeReading { status: status("0.1.0", 4), activity: Err(Absence::Unsupported) },
+            NodeReading { status: status("0.1.0", 4), activity: Err(Absence::Down) },
             NodeReading { status: None, activity: Err(Absence::Down) },
         ];
         Reading { nodes: (1..).map(NodeId).zip(nodes).collect() }
@@ -379,7 +379,7 @@ mod tests {
     fn nodes_without_figures_say_why_and_a_deposed_leader_leads_nothing() {
         let expected = [
             "n1 up 1 500 0 - 9.9 ms - 25 % 1",
-            "n2 runs 0.1.0 - - - - - 25 % 0",
+            "n2 down - - - - - 25 % 0",
             "n3 down - - - - - - -",
         ];
         assert_eq!(rows(NODES, &nodes(&after(1), &after(3))), expected);

@@ -120,11 +120,7 @@ function ofNode(id) {
     const series = history.nodes.find((it) => it.id === id);
     if (series && (series.state === "up" || series.nodesReporting.some(Boolean)))
       return charts("node", history, series, [...trafficLines(), ...RESOURCES]);
-    return empty(
-      series?.state === "unsupported"
-        ? "This node's version keeps no history."
-        : "A node's history is in its memory, and this one does not answer.",
-    );
+    return empty("A node's history is in its memory, and this one does not answer.");
   });
   const status = read("NodeStatus", { node: id });
   const content = html`${facts([

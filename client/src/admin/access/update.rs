@@ -2,9 +2,9 @@
 
 use coracle_proto::v1;
 
-use super::policy::{AuditRule, Limit, keyspace_ref};
+use super::policy::keyspace_ref;
 
-/// Settings of a [`Limit`]. `None` keeps one; in a new limit it means all, or unlimited.
+/// Settings of a [`Limit`](super::Limit). `None` keeps one; in a new limit it means all, or unlimited.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct LimitUpdate {
@@ -22,7 +22,7 @@ pub struct LimitUpdate {
     pub stored_bytes: Option<u64>,
 }
 
-/// Settings of an [`AuditRule`]. `None` keeps one.
+/// Settings of an [`AuditRule`](super::AuditRule). `None` keeps one.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct AuditUpdate {
@@ -50,21 +50,6 @@ impl LimitUpdate {
             stored_bytes: self.stored_bytes,
         }
     }
-
-    /// Takes the omitted settings from the limit of this name.
-    pub(super) fn complete(&self, limits: Vec<Limit>) -> Limit {
-        let old = limits.into_iter().find(|limit| limit.name == self.name);
-        let old = old.unwrap_or_else(|| Limit::new(&self.name));
-        Limit {
-            name: old.name,
-            principal: self.principal.clone().or(old.principal),
-            keyspace: self.keyspace.clone().unwrap_or(old.keyspace),
-            keyspace_id: 0,
-            operations_per_second: self.operations_per_second.unwrap_or(old.operations_per_second),
-            bytes_per_second: self.bytes_per_second.unwrap_or(old.bytes_per_second),
-            stored_bytes: self.stored_bytes.unwrap_or(old.stored_bytes),
-        }
-    }
 }
 
 impl AuditUpdate {
@@ -76,32 +61,5 @@ impl AuditUpdate {
     pub(super) fn to_wire(&self) -> v1::AuditUpdate {
         let keyspace = keyspace_ref(&self.keyspace);
         v1::AuditUpdate { keyspace, reads: self.reads, writes: self.writes }
-    }
-
-    /// Takes the omitted settings from the rule of this keyspace.
-    pub(super) fn complete(&self, rules: &[AuditRule]) -> AuditRule {
-        let old = rules.iter().find(|rule| rule.keyspace == self.keyspace);
-        AuditRule {
-            keyspace: self.keyspace.clone(),
-            reads: self.reads.unwrap_or(old.is_some_and(|rule| rule.reads)),
-            writes: self.writes.unwrap_or(old.is_some_and(|rule| rule.writes)),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_update_is_completed_for_a_release_that_only_replaces() {
-        let (principal, keyspace) = (Some("cert:a".to_owned()), "shop".to_owned());
-        let old = Limit { principal, keyspace, bytes_per_second: 7, ..Limit::new("batch") };
-        let raise = LimitUpdate { operations_per_second: Some(2), ..LimitUpdate::new("batch") };
-        let raised = raise.complete(vec![Limit::new("other"), old.clone()]);
-        assert_eq!(raised, Limit { operations_per_second: 2, ..old });
-        let old = AuditRule { writes: true, ..AuditRule::new("shop") };
-        let both = AuditUpdate { reads: Some(true), ..AuditUpdate::new("shop") }.complete(&[old]);
-        assert!(both.reads && both.writes);
     }
 }
