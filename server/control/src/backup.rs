@@ -49,6 +49,7 @@ mod holds;
 mod begin;
 mod finish;
 mod rival;
+mod migration;
 mod parts;
 mod deltas;
 mod successor;

@@ -2,7 +2,6 @@
 //!
 //! A finding gets a command only if that ends the problem and loses no data.
 
-use coracle_proto::causes;
 use coracle_proto::v1::{NodeProblem, NodeState, ProblemCause};
 
 use super::finding::{CLUSTER, Draft};
@@ -30,7 +29,7 @@ pub(super) fn for_report(
     node: u64,
     reported: &NodeProblem,
 ) -> Draft {
-    let advice = match causes::of_problem(reported) {
+    let advice = match reported.cause() {
         ProblemCause::SharedCa => format!(
             "give the nodes a CA that signs no clients, and trust only that in tls.credentials \
              of n{node}"

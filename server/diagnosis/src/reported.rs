@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use coracle_proto::causes;
 use coracle_proto::v1::{NodeProblem, ProblemCause, Severity};
 
 use super::finding::{CLUSTER, Draft, Findings};
@@ -72,7 +71,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
 fn of_cluster(view: &View<'_>, problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft {
     let NodeProblem { detail, next, .. } = reported;
     let draft = Draft::new(problem, CLUSTER, detail);
-    let is_outdated = causes::of_problem(reported) == ProblemCause::StandbyOutdated;
+    let is_outdated = reported.cause() == ProblemCause::StandbyOutdated;
     match problem {
         Problem::IssuerUnreachable => draft.advice("make the issuer reachable from every node"),
         Problem::BackupLate => {

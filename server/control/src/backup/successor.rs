@@ -292,24 +292,6 @@ impl BackupControl {
         }
     }
 
-    /// Begins a new series if the map has a recovery that the chain of deltas began before. Returns
-    /// whether it has one. Usually the recovery has done this, but one of release 0.3.0 does not.
-    pub(super) async fn leave_series_after_loss(&self, entry: &Entry) -> Result<bool, Fault> {
-        let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let known = entry.chain.began.max(entry.chain.lost_before);
-        let loss = self.cached_loss(entry)?;
-        if loss.lost_before <= known {
-            return Ok(false);
-        }
-        let job = (self.records.next_operation_id().await?, self.records.now_ms());
-        let begin = |backups: &mut Backups| {
-            if same_backup(backups, entry).is_some() {
-                series::begin(backups, &entry.settings.name, (map.cluster_id(), loss), job);
-            }
-        };
-        self.change_backups(begin).await.map(|()| true)
-    }
-
     /// Returns the record, and makes the map say whether there is a backup. Afterwards the cached
     /// map is current, if there is or was one.
     pub(crate) async fn record_has_backup(&self) -> Result<Arc<Backups>, Fault> {

@@ -28,13 +28,6 @@ fn a_reported_problem_keeps_its_evidence_but_not_its_remedy() {
 }
 
 #[test]
-fn a_shared_client_ca_is_not_mended_by_a_flag() {
-    let mut snapshot = cluster(3);
-    status(&mut snapshot, 2).warnings.push(node_problem("insecure", "has x in tls.client_ca"));
-    assert!(first(&snapshot).advice.contains("tls.credentials of n2"));
-}
-
-#[test]
 fn the_cause_chooses_the_advice_whatever_the_words() {
     let misleading = "the standby is outdated, and has backups in tls.client_ca";
     for (name, cause, detail, advice) in [
@@ -44,9 +37,6 @@ fn the_cause_chooses_the_advice_whatever_the_words() {
         ("not_encrypted", ProblemCause::PlainData, misleading, "storage.keys"),
         ("standby_behind", ProblemCause::StandbyOutdated, "reworded", "no more writes"),
         ("standby_behind", ProblemCause::StandbyLagging, misleading, "follow running"),
-        // Nodes of 0.5.0 send no cause.
-        ("not_encrypted", ProblemCause::Unspecified, "but its backups are not", "backup.keys"),
-        ("standby_behind", ProblemCause::Unspecified, "the standby is outdated", "no more writes"),
     ] {
         let mut snapshot = cluster(3);
         let problem = report(&mut snapshot, 2, name);
@@ -198,6 +188,7 @@ fn a_small_cluster_stalls_the_balancer_harmlessly() {
     assert_eq!(first(&snapshot).severity(), Severity::Info);
     assert_eq!(alerts(&snapshot), NOTHING);
     stall(&mut snapshot, "3 shards wait for disk space");
+    snapshot.balancing.as_mut().unwrap().push_causes(StallCause::DiskSpace);
     assert_eq!(alerts(&snapshot), ["rebalance_stalled/=1"]);
 }
 
@@ -205,6 +196,7 @@ fn a_small_cluster_stalls_the_balancer_harmlessly() {
 fn a_large_entity_calls_for_no_further_node() {
     let mut snapshot = cluster(3);
     stall(&mut snapshot, "s4 holds too few keys to find its middle, or only one entity");
+    snapshot.balancing.as_mut().unwrap().push_causes(StallCause::OneEntity);
     assert!(first(&snapshot).advice.contains("more nodes do not help"));
 }
 
@@ -247,7 +239,8 @@ fn a_decommission_without_a_spare_node_can_be_withdrawn() {
 fn an_ordinary_wait_is_no_problem() {
     let mut snapshot = cluster(3);
     let message = "waiting for n3 to upload its part of a backup".to_owned();
-    begin(&mut snapshot, OperationKind::Decommission, HOUR_MS).message = message;
+    let operation = begin(&mut snapshot, OperationKind::Decommission, HOUR_MS);
+    (operation.cause, operation.message) = (StallCause::Wait.into(), message);
     assert_eq!(found(&snapshot), NOTHING);
 }
 

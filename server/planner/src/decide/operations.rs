@@ -20,6 +20,7 @@ use crate::operations_record::{Operations, has_ended, is_active};
 use crate::placement::model::Disk;
 use crate::record_set::{RecordSet, is_voter};
 
+mod migration;
 mod room;
 mod start;
 mod waiting;

@@ -4,7 +4,7 @@ use coracle_proto::{causes, v1};
 use v1::{OperationKind, OperationState, StallCause};
 
 use super::room::{Fit, Room};
-use super::{Reachability, hosts_replicas};
+use super::{Reachability, hosts_replicas, migration};
 use crate::observed::has_majority;
 use crate::obstacle::{self, Obstacle};
 use crate::operations_record::has_ended;
@@ -19,17 +19,19 @@ pub(crate) fn is_wait(operation: &v1::ClusterOperation) -> bool {
 /// its end.
 pub(super) fn explain(records: &mut RecordSet, reach: &Reachability) {
     for at in 0..records.operations.list.len() {
+        if reshapes(&records.operations.list[at]) {
+            continue;
+        }
+        migration::clear_wait_without_cause(&mut records.operations.list[at]);
         let operation = &records.operations.list[at];
-        let cause = causes::of_operation(operation);
-        if cause != Some(StallCause::Other) && !reshapes(operation) {
+        if causes::of_operation(operation) != Some(StallCause::Other) {
             let found = obstacle_of(records, operation, reach);
             obstacle::record(&mut records.operations.list[at], found);
         }
     }
 }
 
-/// Describes a wait. The controller and `doctor` of releases up to 0.5.0 know it by its first two
-/// words.
+/// Describes a wait.
 fn wait(awaited: &str) -> Obstacle {
     Obstacle::new(StallCause::Wait, format!("waiting for {awaited}"))
 }
