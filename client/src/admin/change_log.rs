@@ -39,7 +39,7 @@ impl Admin {
 
     /// Switches a keyspace's change log on or off. Without it writes cost less, open watches end,
     /// subscriptions fail, and cached reads go to the cluster. No watch can resume from a version
-    /// before it was last switched on. Switching off needs active version 3.
+    /// before it was last switched on.
     pub async fn set_change_log(
         &self,
         keyspace_name: &str,

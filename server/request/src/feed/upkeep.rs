@@ -1,6 +1,6 @@
-//! Starts the change logs of the shards that this node leads, once the active version allows it,
-//! and fixes the versions that polls ask for. The same round finds entity locks and transaction
-//! records that need a task, so that those cost an idle node no timer.
+//! Starts the change logs of the shards that this node leads, and fixes the versions that polls ask
+//! for. The same round finds entity locks and transaction records that need a task, so that those
+//! cost an idle node no timer.
 
 use std::sync::Arc;
 use std::time::Duration;
