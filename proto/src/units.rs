@@ -1,41 +1,53 @@
-//! Parses and formats sizes, durations and counts. Flags, settings and messages have released
-//! forms, and a library would accept and print others.
+//! Parses sizes and durations for flags and settings, and formats them and counts for messages.
 
 use std::time::Duration;
+
+use bytesize::ByteSize;
+use humantime::DurationError;
 
 /// Milliseconds per day.
 pub const DAY_MS: u64 = 86_400_000;
 
 /// The units of a size in bytes, largest first.
-pub const SIZE_UNITS: [(&str, u64); 5] =
+const SIZE_UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// The units of a duration in milliseconds, largest first.
-pub const TIME_UNITS: [(&str, u64); 5] =
+const TIME_UNITS: [(&str, u64); 5] =
     [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Parses a size above zero: `64GiB`, `500MiB`, `1048576`.
+/// Parses a size: `64GiB`, `1.5 GB`, `0B`, or a whole number of bytes.
+pub fn size_in_bytes(text: &str) -> Option<u64> {
+    let text = text.trim().replace(char::is_whitespace, " ");
+    let ByteSize(bytes) = text.parse().ok()?;
+    // The library saturates, and would read `1.5` as one byte.
+    let is_exact = text.trim_end_matches(['B', ' ']).parse::<u64>().is_ok();
+    (is_exact || (bytes < u64::MAX && text.ends_with(char::is_alphabetic))).then_some(bytes)
+}
+
+/// Parses a size above zero.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let (number, unit) = split_number(text);
-    let unit = if unit.trim().is_empty() { "B" } else { unit.trim() };
-    let bytes = amount(number, unit, &SIZE_UNITS).filter(|bytes| *bytes > 0);
+    let bytes = size_in_bytes(text).filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes"))
 }
 
-/// Parses a number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
+/// Parses a duration of whole milliseconds that fit a `u64`: `250ms`, `1.5h`, `1m30s`, `7 days`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split_number(text);
-    amount(number, unit, &TIME_UNITS).map(Duration::from_millis).ok_or_else(|| {
+    let span = match humantime::parse_duration(text) {
+        // Zero needs a unit too. Months differ in length, and `5M` may be meant as minutes.
+        _ if text == "0" || text.contains('M') || text.contains("month") => None,
+        // The library holds milliseconds as nanoseconds, which end after 584 years.
+        Err(DurationError::NumberOverflow) => {
+            text.strip_suffix("ms").and_then(|ms| ms.parse().ok()).map(Duration::from_millis)
+        }
+        parsed => parsed.ok(),
+    };
+    span.filter(|span| Duration::from_millis(span.as_millis() as u64) == *span).ok_or_else(|| {
         format!(
             "invalid duration {text:?}: use a number and a unit, such as 250ms, 30s, 5m, 12h \
              or 7d"
         )
     })
-}
-
-/// Splits text after its leading digits.
-pub fn split_number(text: &str) -> (&str, &str) {
-    text.split_at(text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len()))
 }
 
 /// Formats a size in the largest unit that is exact: `64MiB`, `0B`.
@@ -117,11 +129,6 @@ pub fn count(number: u64) -> String {
     out
 }
 
-fn amount(number: &str, unit: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
-    number.parse::<u64>().ok()?.checked_mul(*factor)
-}
-
 fn exact(amount: u64, units: &[(&str, u64)], unit_of_zero: &str) -> String {
     match units.iter().find(|(_, factor)| amount > 0 && amount.is_multiple_of(*factor)) {
         Some((name, factor)) => format!("{}{name}", amount / factor),
@@ -147,18 +154,32 @@ mod tests {
         assert_eq!(count(63_666), "63 666");
         assert_eq!(count(100), "100");
         assert_eq!(count(1_000_000), "1 000 000");
+        assert_eq!([exact_bytes(0), exact_ms(0), exact_duration(0)], ["0B", "0ms", "0s"]);
     }
 
     #[test]
-    fn sizes_and_durations_differ_in_spaces_and_zero() {
-        assert_eq!(["1024", "1KiB", "1 KiB "].map(parse_size), [Ok(1024), Ok(1024), Ok(1024)]);
-        for wrong in ["", "0", "KiB", " 1", "1kib", "16777216TiB"] {
+    fn sizes_keep_their_exact_value() {
+        for text in ["1024", "1KiB", " 1\u{a0}KiB\n", "1kib", "1.024KB"] {
+            assert_eq!(parse_size(text), Ok(1024), "{text}");
+        }
+        assert_eq!(parse_size("1.5GiB"), Ok(3 << 29));
+        assert_eq!(parse_size("16777215TiB"), Ok(16_777_215 << 40));
+        assert_eq!(parse_size("18446744073709551615B"), Ok(u64::MAX));
+        assert_eq!(size_in_bytes("0B"), Some(0));
+        for wrong in ["", "0", "KiB", "1.5", "-1", "16777216TiB", "18446744073709551616"] {
             assert!(parse_size(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn durations_need_a_unit_and_whole_milliseconds() {
+        for text in ["90s", "90 s", "90000ms", "1m30s", "1.5min"] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(90)), "{text}");
+        }
         assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
-        for wrong in ["1", "1 s", "1s ", "18446744073709551615s"] {
+        assert_eq!(parse_duration("18446744073709551615ms"), Ok(Duration::from_millis(u64::MAX)));
+        for wrong in ["0", "1", "1m30", "5M", "1 month", "500us", "1.5ms", "18446744073709552s"] {
             assert!(parse_duration(wrong).is_err(), "{wrong}");
         }
-        assert_eq!([exact_bytes(0), exact_ms(0), exact_duration(0)], ["0B", "0ms", "0s"]);
     }
 }

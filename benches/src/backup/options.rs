@@ -3,10 +3,9 @@
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use coracle_proto::limits::VALUE_BYTES_MAX;
+use coracle_proto::units::size_in_bytes;
 
 use crate::rounds::RoundsOptions;
-
-const UNITS: [(&str, u64); 3] = [("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
 /// Largest size or rate. It is the upper limit of `backup.rate`.
 const SIZE_MAX: u64 = 1 << 40;
@@ -43,10 +42,7 @@ pub struct BackupOptions {
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    let in_unit = |(unit, bytes): (&str, u64)| {
-        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes)
-    };
-    let size = UNITS.into_iter().find_map(in_unit).filter(|size| (1..=SIZE_MAX).contains(size));
+    let size = size_in_bytes(text).filter(|size| (1 << 20..=SIZE_MAX).contains(size));
     size.ok_or_else(|| "use a size from 1MiB to 1TiB, such as 64MiB or 20GiB".to_owned())
 }
 
@@ -55,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_needs_a_unit_and_has_limits() {
+    fn a_size_has_limits() {
         assert_eq!(["64MiB", "20GiB"].map(parse_size), [Ok(64 << 20), Ok(20 << 30)]);
         for text in ["64", "GiB", "0MiB", "2TiB", "99999999999999TiB"] {
             assert!(parse_size(text).is_err(), "{text}");

@@ -25,7 +25,7 @@ fn help_lists_every_command_once() {
 fn durations_need_a_unit() {
     assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
     assert_eq!(parse_duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-    for wrong in ["", "5", "s", "-1s", "1.5s", "5 s", "18446744073709551615d", "1w"] {
+    for wrong in ["", "5", "s", "-1s", "18446744073709551615d", "1M"] {
         assert!(parse_duration(wrong).is_err(), "{wrong}");
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use coracle_backup::location::At;
-use coracle_proto::units::{DAY_MS, parse_duration, split_number};
+use coracle_proto::units::{DAY_MS, parse_duration};
 use coracle_proto::utc::day_start_ms;
 
 const MINUTE_MS: u64 = 60_000;
@@ -31,13 +31,13 @@ fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
         return Ok(At::Latest);
     }
     if let Some(span) = lower.strip_suffix("ago") {
-        let span_ms = parse_span(span.trim_end());
+        let span_ms = parse_duration(span).ok().map(|span| span.as_millis() as u64);
         let at = span_ms.and_then(|it| Some(At::Ago { span_ms: it, ms: now_ms.checked_sub(it)? }));
         return at.ok_or_else(|| {
             format!("invalid time {text:?}: use '30s ago', '10m ago', '2h ago' or '1d ago'")
         });
     }
-    match split_number(&lower) {
+    match lower.split_at(lower.find(|it: char| !it.is_ascii_digit()).unwrap_or(lower.len())) {
         (digits, "") if digits.len() >= VERSION_DIGITS_MIN => {
             digits.parse().map(At::Version).map_err(|_| format!("{text} is too high for a version"))
         }
@@ -54,19 +54,6 @@ fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
         )),
         _ => parse_time(text).map(At::Time),
     }
-}
-
-/// Parses `10m`, `10 min` or `10 minutes` into milliseconds.
-fn parse_span(text: &str) -> Option<u64> {
-    let (amount, unit) = split_number(text);
-    let unit = match unit.trim_start() {
-        "sec" | "secs" | "second" | "seconds" => "s",
-        "min" | "mins" | "minute" | "minutes" => "m",
-        "hour" | "hours" => "h",
-        "day" | "days" => "d",
-        other => other,
-    };
-    u64::try_from(parse_duration(&format!("{amount}{unit}")).ok()?.as_millis()).ok()
 }
 
 /// Parses a time into milliseconds since 1970. Accepts a space for the `T`, lower case, and times
@@ -193,7 +180,7 @@ mod tests {
         let parse = |text| parse_at_from(text, LAST_SECOND_MS);
         assert_eq!(parse("Latest"), Ok(At::Latest));
         assert_eq!(parse("117883645132800000"), Ok(At::Version(117_883_645_132_800_000)));
-        for text in ["10m ago", "10 min ago", " 10 Minutes ago", "600s ago"] {
+        for text in ["10m ago", "10 min ago", " 10 Minutes ago", "600s ago", "10M ago"] {
             assert_eq!(parse(text), Ok(At::Ago { span_ms: 600_000, ms: LAST_SECOND_MS - 600_000 }));
         }
         assert_eq!(parse("2026-12-31T23:59:59.0Z"), Ok(At::Time(LAST_SECOND_MS)));

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
-use coracle_proto::units::{SIZE_UNITS, TIME_UNITS, exact_bytes, exact_ms, split_number};
+use coracle_proto::units::{exact_bytes, exact_ms, parse_duration, size_in_bytes};
 use rustls::pki_types::DnsName;
 
 use super::problem::{Code, ValueError};
@@ -170,18 +170,14 @@ impl Kind {
             (Kind::Bool, RawValue::Untyped("false")) => Ok(Value::Bool(false)),
             (Kind::Count(min, max), RawValue::Number(text)) => count(text, raw, *min, *max),
             (Kind::Count(min, max), RawValue::Untyped(text)) => count(text, raw, *min, *max),
+            (Kind::Bytes(min, max), RawValue::Number(text)) => size(text, *min, *max),
             (Kind::Bytes(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
-                let bytes = parse_quantity(text, &SIZE_UNITS, SIZE_EXAMPLE)?;
-                check_range(bytes, *min, *max, exact_bytes).map(Value::Bytes)
+                size(text, *min, *max)
             }
+            (Kind::Duration(min, max), RawValue::Number(text)) => duration(text, *min, *max),
             (Kind::Duration(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
-                let ms = parse_quantity(text, &TIME_UNITS, TIME_EXAMPLE)?;
-                let (min, max) = (min.as_millis() as u64, max.as_millis() as u64);
-                let ms = check_range(ms, min, max, exact_ms)?;
-                Ok(Value::Duration(Duration::from_millis(ms)))
+                duration(text, *min, *max)
             }
-            (Kind::Bytes(..), RawValue::Number(number)) => Err(no_unit(number, SIZE_EXAMPLE)),
-            (Kind::Duration(..), RawValue::Number(number)) => Err(no_unit(number, TIME_EXAMPLE)),
             (Kind::Addresses, RawValue::List(items)) => {
                 addresses(items.iter().map(|item| match item {
                     RawValue::Text(text) => Ok(*text),
@@ -363,9 +359,8 @@ impl Kind {
     }
 }
 
-const SIZE_EXAMPLE: &str =
-    "write a whole number and B, KiB, MiB, GiB or TiB, for example \"64MiB\"";
-const TIME_EXAMPLE: &str = "write a whole number and ms, s, m, h or d, for example \"80ms\"";
+const SIZE_EXAMPLE: &str = "write a number and B, KiB, MiB, GiB or TiB, for example \"64MiB\"";
+const TIME_EXAMPLE: &str = "write a number and ms, s, m, h or d, for example \"80ms\"";
 
 impl fmt::Display for Value {
     /// Formats the value as TOML.
@@ -389,33 +384,22 @@ impl fmt::Display for Value {
     }
 }
 
-/// Parses an integer followed by one of `units`.
-fn parse_quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, ValueError> {
-    let text = text.trim();
-    let (number, unit) = split_number(text);
-    let unit = unit.trim_start();
-    if !number.is_empty() && unit.is_empty() {
-        return Err(no_unit(number, example));
+fn size(text: &str, min: u64, max: u64) -> Result<Value, ValueError> {
+    let bytes = size_in_bytes(text).ok_or_else(|| bad_quantity(text, SIZE_EXAMPLE))?;
+    check_range(bytes, min, max, exact_bytes).map(Value::Bytes)
+}
+
+fn duration(text: &str, min: Duration, max: Duration) -> Result<Value, ValueError> {
+    let span = parse_duration(text).map_err(|_| bad_quantity(text, TIME_EXAMPLE))?;
+    let ms = |span: Duration| span.as_millis() as u64;
+    check_range(ms(span), ms(min), ms(max), exact_ms).map(|_| Value::Duration(span))
+}
+
+fn bad_quantity(text: &str, example: &str) -> ValueError {
+    match text.trim().parse::<f64>() {
+        Ok(_) => ValueError::new(Code::Unit, format!("{text} has no unit"), example),
+        Err(_) => ValueError::new(Code::Form, format!("{text:?} is not understood"), example),
     }
-    let form =
-        |fix: String| ValueError::new(Code::Form, format!("{text:?} is not understood"), fix);
-    if number.is_empty() {
-        return Err(form(example.to_owned()));
-    }
-    let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
-        // Suggest the intended unit for "64MB", "64mib" or "150MS".
-        let start = |name: &str| name.bytes().next().map(|byte| byte.to_ascii_lowercase());
-        let suggestion = units
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(unit))
-            .or_else(|| units.iter().find(|(name, _)| start(name) == start(unit)));
-        return Err(form(match suggestion {
-            Some((name, _)) => format!("did you mean \"{number}{name}\"?"),
-            None => example.to_owned(),
-        }));
-    };
-    let amount = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor));
-    amount.ok_or_else(|| ValueError::new(Code::Range, format!("{text:?} is too large"), example))
 }
 
 fn bucket_url(text: &str) -> Result<String, ValueError> {
@@ -446,10 +430,6 @@ fn is_key(text: &str) -> bool {
         || text.bytes().filter(u8::is_ascii_uppercase).count() >= KEY_CAPITALS_MIN;
     let parsed = coracle_backup::Key::parse_secret(text.as_bytes());
     is_unlike_path && parsed.is_ok_and(|secret| secret != text.as_bytes())
-}
-
-fn no_unit(number: &str, example: &str) -> ValueError {
-    ValueError::new(Code::Unit, format!("{number} has no unit"), example)
 }
 
 fn count(text: &str, raw: &RawValue<'_>, min: u64, max: u64) -> Result<Value, ValueError> {

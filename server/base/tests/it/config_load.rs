@@ -114,6 +114,17 @@ fn every_value_type_parses_from_file_and_flags() {
 }
 
 #[test]
+fn sizes_and_durations_have_the_spellings_of_flags() {
+    let wanted = "[node]\nstop_delay = \"1500ms\"\n[storage]\nmemory_budget = \"1536MiB\"\n";
+    let show = |sources| load(&sources).show(false, true);
+    for (size, duration) in [("1610612736", "1s500ms"), ("\"1.5 GiB\"", "1.5 s")] {
+        let text =
+            format!("[node]\nstop_delay = {duration:?}\n[storage]\nmemory_budget = {size}\n");
+        assert_eq!(show(file(&text)), show(file(wanted)));
+    }
+}
+
+#[test]
 fn a_bare_number_is_no_duration() {
     assert_eq!(
         text(&problems(&file("[raft]\nheartbeat_interval = 150\n"))),
@@ -123,9 +134,9 @@ fn a_bare_number_is_no_duration() {
         \x202 | heartbeat_interval = 150\n\
         \x20  |                      ^^^\n\
         \x20 allowed: a duration from 10ms to 10s\n\
-        \x20 fix:     write a whole number and ms, s, m, h or d, for example \"80ms\"\n"
+        \x20 fix:     write a number and ms, s, m, h or d, for example \"80ms\"\n"
     );
-    assert_eq!(codes(&env("CORACLE__STORAGE__LOG_SEGMENT_BYTES", "1048576")), [Code::Unit]);
+    assert_eq!(codes(&env("CORACLE__STORAGE__LOG_SEGMENT_BYTES", "1.5")), [Code::Unit]);
     assert_eq!(codes(&set(&[("observability.slow_request", "0")])), [Code::Unit]);
 }
 
@@ -199,11 +210,11 @@ fn all_problems_are_reported_together() {
 
 /// Key, value, error code, and a fragment of the suggested fix.
 const INVALID_VALUES: &[(&str, &str, Code, &str)] = &[
-    ("storage.memory_budget", "64MB", Code::Form, "did you mean \"64MiB\"?"),
-    ("storage.memory_budget", "1.5GiB", Code::Form, "write a whole number"),
-    ("storage.memory_budget", "99999999999TiB", Code::Range, "write a whole number"),
+    ("storage.memory_budget", "64 megs", Code::Form, "for example \"64MiB\""),
+    ("storage.memory_budget", "99999999999TiB", Code::Form, "write a number"),
+    ("storage.disk_reserve_bytes", "512", Code::Range, "write 64MiB"),
     ("storage.disk_reserve_bytes", "1B", Code::Range, "write 64MiB"),
-    ("raft.heartbeat_interval", "150MS", Code::Form, "did you mean \"150ms\"?"),
+    ("raft.heartbeat_interval", "150MS", Code::Form, "write a number and ms"),
     ("raft.heartbeat_interval", "", Code::Form, "for example \"80ms\""),
     ("raft.heartbeat_interval", "1h", Code::Range, "write 10s"),
     ("listen.client", ":7400", Code::Form, "write \"127.0.0.1:7400\""),
