@@ -4,9 +4,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use coracle_backup::location::At;
 use coracle_proto::units::{DAY_MS, parse_duration};
-use coracle_proto::utc::day_start_ms;
-
-const MINUTE_MS: u64 = 60_000;
+use time::macros::format_description;
+use time::{Date, Time, UtcOffset};
 
 /// Digits of a version from 1975 on. A shorter number is more likely a date or a Unix time.
 const VERSION_DIGITS_MIN: usize = 17;
@@ -97,25 +96,19 @@ fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Parses `2026-12-24` into the start of that day.
 fn parse_day(text: &str) -> Option<u64> {
-    let [year, month, day] = text.split('-').collect::<Vec<_>>()[..] else { return None };
-    day_start_ms(number(year, 4, 9_999)?, number(month, 2, 12)?, number(day, 2, 31)?)
+    let day = Date::parse(text, format_description!("[year]-[month]-[day]")).ok()?;
+    u64::try_from(day.midnight().as_utc().unix_timestamp() * 1_000).ok()
 }
 
 /// Parses `14:03`, `14:03:10` or `14:03:10.25`. Whole seconds include their last millisecond, so
 /// that a base's time, which is shown in whole seconds, selects that base.
 fn parse_clock(text: &str) -> Option<u64> {
-    let (hours, minutes, seconds) = match text.split(':').collect::<Vec<_>>()[..] {
-        [hours, minutes] => (hours, minutes, "00"),
-        [hours, minutes, seconds] => (hours, minutes, seconds),
-        _ => return None,
-    };
-    let (seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, "999"));
-    if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    let ms = number(&format!("{fraction:0<3.3}"), 3, 999)?;
-    let hours = number(hours, 2, 23).or_else(|| number(hours, 1, 9))?;
-    Some((hours * 60 + number(minutes, 2, 59)?) * MINUTE_MS + number(seconds, 2, 59)? * 1_000 + ms)
+    let form = format_description!(
+        version = 2,
+        "[hour padding:none]:[minute][optional [:[second][optional [.[subsecond]]]]]"
+    );
+    let since_midnight = Time::parse(text, form).ok()? - Time::MIDNIGHT;
+    Some(since_midnight.whole_milliseconds() as u64 + if text.contains('.') { 0 } else { 999 })
 }
 
 /// Parses `Z`, `UTC`, `+01`, `+0100` or `-05:30` into milliseconds ahead of UTC.
@@ -123,23 +116,12 @@ fn parse_zone(text: &str) -> Option<i64> {
     if matches!(text, "Z" | "UTC") {
         return Some(0);
     }
-    let (sign, offset) = match text.split_at_checked(1)? {
-        ("+", offset) => (1, offset),
-        ("-", offset) => (-1, offset),
-        _ => return None,
-    };
-    let (hours, minutes) = offset.split_at_checked(2)?;
-    let minutes = match minutes {
-        "" => 0,
-        _ => number(minutes.strip_prefix(':').unwrap_or(minutes), 2, 59)?,
-    };
-    Some(sign * i64::try_from((number(hours, 2, 23)? * 60 + minutes) * MINUTE_MS).ok()?)
-}
-
-/// Parses a number of exactly `digits` digits that is at most `max`.
-fn number(text: &str, digits: usize, max: u64) -> Option<u64> {
-    let is_plain = text.len() == digits && text.bytes().all(|digit| digit.is_ascii_digit());
-    text.parse().ok().filter(|number| is_plain && *number <= max)
+    let form = format_description!(
+        version = 2,
+        "[offset_hour sign:mandatory][optional [[optional [:]][offset_minute]]]"
+    );
+    let offset = UtcOffset::parse(text, form).ok().filter(|it| it.whole_hours().abs() < 24)?;
+    Some(i64::from(offset.whole_seconds()) * 1_000)
 }
 
 #[cfg(test)]
@@ -222,6 +204,7 @@ mod tests {
             "2026-12-24T14:03:10.Z",
             "2026-12-24T14:03 CET",
             "2026-12-24T14:03+1",
+            "2026-12-24T14:03+24",
             "2026-12-24T14:03+0é",
         ] {
             assert!(parse_time(text).unwrap_err().starts_with("invalid time"), "{text}");
