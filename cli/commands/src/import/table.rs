@@ -241,12 +241,13 @@ fn is_sheet(table: &Table, explicit_format: bool) -> bool {
 
 /// Rejects known kinds of unsupported input with a specific message.
 fn reject_unsupported(head: &[u8]) -> Result<(), String> {
+    // Text may begin with a signature such as `BZh`.
+    let is_binary = head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    let compressed = |tool| Err(format!("it is compressed: {tool} -c FILE | coracle import -"));
     Err(match head {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, ..] | [1..=255, 0, ..] => {
             "it is UTF-16: save it as UTF-8, or: iconv -f UTF-16 -t UTF-8 FILE | coracle import -"
         }
-        [0x1f, 0x8b, ..] => "it is compressed: gunzip -c FILE | coracle import -",
-        [b'P', b'K', 3, 4, ..] => "it is a workbook or a zip archive: save the sheet as CSV UTF-8",
         // The magic number of etcd's database follows a page header of 16 bytes.
         _ if head.get(16..20) == Some(b"\xed\xda\x0c\xed") => {
             "it is a snapshot of etcd: dump the keys with etcdctl get, as docs/migrating.md shows"
@@ -254,10 +255,22 @@ fn reject_unsupported(head: &[u8]) -> Result<(), String> {
         [b'R', b'E', b'D', b'I', b'S', _, _, _, _, 0xfa | 0xfe, ..] => {
             "it is a snapshot of Redis: dump the keys with redis-cli, as docs/migrating.md shows"
         }
-        _ if ends_lines_with_return(head) => {
-            "its lines end with \\r alone: tr '\\r' '\\n' <FILE | coracle import -"
-        }
-        _ => return Ok(()),
+        _ => match infer::get(head).filter(|_| is_binary).map(|kind| kind.extension()) {
+            Some("gz") => return compressed("gunzip"),
+            Some("xz") => return compressed("unxz"),
+            Some("bz2") => return compressed("bunzip2"),
+            Some("zst") => return compressed("unzstd"),
+            Some("zip" | "xlsx" | "xls" | "ods") => {
+                "it is a workbook or a zip archive: save the sheet as CSV UTF-8"
+            }
+            Some(kind) if head.contains(&0) => {
+                return Err(format!("it is a binary file ({kind}): save its data as CSV UTF-8"));
+            }
+            _ if ends_lines_with_return(head) => {
+                "its lines end with \\r alone: tr '\\r' '\\n' <FILE | coracle import -"
+            }
+            _ => return Ok(()),
+        },
     }
     .to_owned())
 }
