@@ -3,6 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Encoding;
@@ -51,26 +52,16 @@ pub fn encode(encoding: Encoding, bytes: &[u8]) -> Vec<u8> {
 
 /// Formats bytes as two hex digits each.
 pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    HEXLOWER_PERMISSIVE.encode(bytes)
 }
 
 /// Decodes a command line argument.
 pub fn decode(encoding: Encoding, text: &str) -> Result<Vec<u8>, String> {
     match encoding {
         Encoding::Utf8 => Ok(text.as_bytes().to_vec()),
-        Encoding::Hex => {
-            let digits = text.as_bytes();
-            let byte = |pair: &[u8]| {
-                let pair = std::str::from_utf8(pair).ok()?;
-                let hex = pair.bytes().all(|byte| byte.is_ascii_hexdigit());
-                hex.then(|| u8::from_str_radix(pair, 16).ok())?
-            };
-            let bytes: Option<Vec<u8>> = digits.chunks(2).map(byte).collect();
-            bytes.filter(|_| digits.len().is_multiple_of(2)).ok_or_else(|| {
-                format!("{text:?} is not hex: expected an even number of digits 0 to f")
-            })
-        }
+        Encoding::Hex => HEXLOWER_PERMISSIVE
+            .decode(text.as_bytes())
+            .map_err(|_| format!("{text:?} is not hex: expected an even number of digits 0 to f")),
         Encoding::Base64 => {
             STANDARD.decode(text).map_err(|error| format!("{text:?} is not base64: {error}"))
         }

@@ -7,6 +7,7 @@ use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::error::Error;
 
@@ -142,10 +143,7 @@ fn text_of(bytes: &[u8]) -> Option<String> {
 /// Decodes hex, or base64 in either alphabet and with optional padding.
 fn decode(text: &str) -> Option<[u8; KEY_BYTES]> {
     let bytes = if text.len() == 2 * KEY_BYTES {
-        let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
-        let (pairs, _) = text.as_bytes().as_chunks::<2>();
-        let bytes = pairs.iter().map(|&[high, low]| Some((digit(high)? << 4) | digit(low)?));
-        bytes.collect::<Option<Vec<u8>>>()?
+        HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?
     } else {
         let text = text.strip_suffix('=').unwrap_or(text);
         STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text)).ok()?

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use data_encoding::HEXLOWER;
 
 use super::keys::{Entropy, Secret, derive};
 
@@ -30,7 +31,7 @@ impl StorageKey {
 
     /// Returns the id: 16 hex digits that reveal nothing about the key.
     pub fn id(&self) -> String {
-        hex(&self.id)
+        HEXLOWER.encode(&self.id)
     }
 }
 
@@ -78,15 +79,11 @@ pub(super) fn open(path: &Path, file: &[u8], keys: &[StorageKey]) -> Result<Secr
         return Err(format!(
             "{path}: the directory is encrypted with the key {}, but storage.keys {given}. Add the \
              file with that key to storage.keys",
-            hex(&header[KEY_ID])
+            HEXLOWER.encode(&header[KEY_ID])
         ));
     };
     let nonce = Nonce::try_assume_unique_for_key(&header[NONCE]).expect("it has 12 bytes");
     let mut sealed = sealed.to_vec();
     let secret = key.cipher.open_in_place(nonce, Aad::from(header), &mut sealed).ok();
     secret.and_then(|secret| Secret::try_from(&*secret).ok()).ok_or_else(damaged)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

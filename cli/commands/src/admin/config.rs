@@ -50,18 +50,8 @@ fn closest_setting<'a>(typed: &str, keys: impl Iterator<Item = &'a str>) -> Opti
 
 /// Returns the smallest Levenshtein distance between `typed` and any prefix of `key`.
 fn prefix_distance(typed: &str, key: &str) -> usize {
-    // One entry per prefix of the key, starting with the empty prefix.
-    let mut row: Vec<usize> = (0..=key.len()).collect();
-    for typed in typed.bytes() {
-        let mut diagonal = row[0];
-        row[0] += 1;
-        for (at, key_byte) in key.bytes().enumerate() {
-            let replaced = diagonal + usize::from(typed != key_byte);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
-        }
-    }
-    row.into_iter().min().unwrap_or(0)
+    let prefixes = (0..=key.len()).filter_map(|end| key.get(..end));
+    prefixes.map(|prefix| strsim::levenshtein(typed, prefix)).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use coracle_client::admin::access::{Mode, Role};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::units::parse_size;
+use data_encoding::HEXLOWER_PERMISSIVE;
 
 use super::values::Encoding;
 use crate::cert::CertCommand;
@@ -351,10 +352,8 @@ fn parse_size_or_none(text: &str) -> Result<u64, String> {
 }
 
 fn parse_hash(text: &str) -> Result<Sha256, String> {
-    let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len() == 64);
-    let digits = digits.ok_or("a key's hash has 64 hexadecimal digits")?;
-    Ok(Sha256(std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8)))
+    let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).unwrap_or_default();
+    bytes.try_into().map(Sha256).map_err(|_| "a key's hash has 64 hexadecimal digits".to_owned())
 }
 
 /// Builds a parser for the names of `values`, which help and completions then list.

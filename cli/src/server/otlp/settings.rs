@@ -10,6 +10,7 @@ use coracle_proto::credentials::provider;
 use coracle_server_base::spans::Sampler;
 use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -197,14 +198,8 @@ fn pairs(list: Option<String>) -> Option<Vec<(String, String)>> {
     let mut pairs = Vec::new();
     for pair in list.as_deref().unwrap_or("").split(',').filter(|pair| !pair.trim().is_empty()) {
         let (name, value) = pair.split_once('=')?;
-        let mut pieces = value.trim().split('%');
-        let mut bytes = pieces.next()?.as_bytes().to_vec();
-        for piece in pieces {
-            let (digits, rest) = piece.split_at_checked(2)?;
-            bytes.push(u8::from_str_radix(digits, 16).ok()?);
-            bytes.extend_from_slice(rest.as_bytes());
-        }
-        pairs.push((name.trim().to_owned(), String::from_utf8(bytes).ok()?));
+        let value = percent_decode_str(value.trim()).decode_utf8().ok()?;
+        pairs.push((name.trim().to_owned(), value.into_owned()));
     }
     Some(pairs)
 }

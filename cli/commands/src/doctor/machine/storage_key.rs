@@ -10,6 +10,7 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use coracle_server_base::config::{Config, check_outside, read_storage_key};
 
 use super::check::{Check, Verdict};
+use crate::encoding::hex;
 
 /// Bytes read from a file. Those that this check reads are shorter.
 const FILE_BYTES_MAX: u64 = 4_096;
@@ -134,10 +135,6 @@ fn read_id(path: &Path) -> Result<String, Finding> {
         .and_then(|output| output.fill(&mut id))
         .expect("HKDF-SHA256 can produce 32 bytes");
     Ok(hex(&id[..8]))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
