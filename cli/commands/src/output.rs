@@ -13,7 +13,9 @@ use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use anstream::{AutoStream, ColorChoice};
 use serde::Serialize;
+use terminal_size::terminal_size_of;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
@@ -74,7 +76,7 @@ impl Output {
     /// Creates the output from the global options.
     pub fn new(global: &Global) -> Output {
         let stderr_terminal = io::stderr().is_terminal() && !is_dumb();
-        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let wants_colour = AutoStream::choice(&io::stderr()) != ColorChoice::Never;
         Output {
             format: global.output,
             headers: !global.no_headers,
@@ -82,7 +84,7 @@ impl Output {
             colour: match global.color {
                 ColorMode::Always => true,
                 ColorMode::Never => false,
-                ColorMode::Auto => stderr_terminal && !no_color,
+                ColorMode::Auto => stderr_terminal && wants_colour,
             },
             stdout_terminal: io::stdout().is_terminal(),
             stderr_terminal,
@@ -132,9 +134,8 @@ impl Output {
 
     /// Returns the terminal's width in columns, or the default.
     pub fn width(&self) -> usize {
-        let size = self.stdout_terminal.then(|| rustix::termios::tcgetwinsize(io::stdout()));
-        let columns = size.and_then(Result::ok).map_or(0, |size| usize::from(size.ws_col));
-        if columns == 0 { WIDTH_DEFAULT } else { columns }
+        let size = terminal_size_of(io::stdout()).filter(|_| self.stdout_terminal);
+        size.map_or(WIDTH_DEFAULT, |(width, _)| usize::from(width.0))
     }
 
     /// Clears the terminal before the next output. Has no effect on pipes and files.

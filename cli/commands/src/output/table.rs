@@ -1,5 +1,7 @@
 //! Renders borderless tables with aligned columns, upper-case headings and right-aligned numbers.
 
+use unicode_width::UnicodeWidthStr;
+
 use crate::quote::printable;
 
 /// A column of a table of `T`.
@@ -57,15 +59,16 @@ pub fn render<T>(columns: &[Column<T>], items: &[T], wide: bool, headers: bool) 
     }
     let cells = |item| columns.iter().map(|column| printable(&(column.cell)(item))).collect();
     rows.extend(items.iter().map(cells));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let width = |column: usize| rows.iter().map(|row| row[column].width()).max();
     let widths: Vec<usize> = (0..columns.len()).map(|column| width(column).unwrap_or(0)).collect();
     let mut out = String::new();
     for row in &rows {
         let mut line = String::new();
         for ((cell, column), width) in row.iter().zip(&columns).zip(&widths) {
+            let padding = " ".repeat(width - cell.width());
             match column.right {
-                true => line.push_str(&format!("{cell:>width$}{GAP}")),
-                false => line.push_str(&format!("{cell:<width$}{GAP}")),
+                true => line.push_str(&format!("{padding}{cell}{GAP}")),
+                false => line.push_str(&format!("{cell}{padding}{GAP}")),
             }
         }
         out.push_str(line.trim_end());
@@ -86,8 +89,8 @@ mod tests {
 
     #[test]
     fn columns_are_padded_and_numbers_right_aligned() {
-        let items = [("a", 5), ("größer", 12_345)];
-        let expected = "NAME     SIZE\na           5\ngrößer  12345\n";
+        let items = [("a", 5), ("größer", 12_345), ("東京", 7)];
+        let expected = "NAME     SIZE\na           5\ngrößer  12345\n東京        7\n";
         assert_eq!(render(COLUMNS, &items, false, true), expected);
     }
 
