@@ -2,12 +2,16 @@
 
 use std::fmt::Write;
 
+use textwrap::{Options, WordSplitter, wrap};
+
 use super::key::{DefaultValue, KEYS, Key, SECTIONS, TEST_SECTION};
 use super::source::Setting;
 use super::value::Value;
 
-/// Columns of the sample file's comments.
-const COLUMNS: usize = 100;
+/// Fills 100 columns after a prefix of two, and keeps names such as `--data-dir` whole.
+fn wrapping() -> Options<'static> {
+    Options::new(98).word_splitter(WordSplitter::NoHyphenation)
+}
 
 /// Renders a file with every key, its documentation and its default, all commented out. It omits
 /// the keys for tests.
@@ -55,23 +59,9 @@ fn example(key: &Key) -> String {
 }
 
 fn comment(out: &mut String, text: &str) {
-    for line in wrap(text, COLUMNS - 2) {
+    for line in wrap(text, wrapping()) {
         let _ = writeln!(out, "# {line}");
     }
-}
-
-fn wrap(text: &str, columns: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if line.len() + 1 + word.len() <= columns => {
-                line.push(' ');
-                line.push_str(word);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
 }
 
 /// Renders the settings as a loadable file. `origin` appends each value's source; `diff_default`
@@ -116,7 +106,7 @@ fn line(key: &Key, setting: &Setting) -> String {
 /// Describes one key.
 pub(super) fn explain(key: &Key) -> String {
     let mut out = format!("{}\n\n", key.name);
-    for line in wrap(key.doc, COLUMNS - 2) {
+    for line in wrap(key.doc, wrapping()) {
         let _ = writeln!(out, "  {line}");
     }
     let set = example(key);
