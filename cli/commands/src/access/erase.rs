@@ -76,9 +76,10 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     };
     let deleted = delete_prefix(&client, &name, prefix.clone(), erase.resume, output).await;
     let deleted = deleted.map_err(incomplete)?;
+    let is_finalized = wire.active_version >= formats::SAFE_DEFAULTS;
     let (dead_letters, queues) =
-        erase_letters(&client, &name, &prefix).await.map_err(incomplete)?;
-    if dead_letters.is_none() && wire.active_version >= formats::SAFE_DEFAULTS {
+        erase_letters(&client, &name, &prefix, is_finalized).await.map_err(incomplete)?;
+    if dead_letters.is_none() && is_finalized {
         let erased = access.erase_letters(&name, prefix).await;
         erased.map_err(|error| incomplete(letters_failure(&error)))?;
     }
@@ -93,7 +94,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         unreached_nodes: recorded.unreached_nodes,
     };
     output.item("Erased", &view, || text(&view))?;
-    if dead_letters.is_none() && wire.active_version < formats::SAFE_DEFAULTS {
+    if dead_letters.is_none() && !is_finalized {
         let what = "until the upgrade is finalized, dead letters may keep the erased values";
         let next = "let a principal with admin on * rerun the command";
         return Err(Failure::new(Exit::Denied, what).next(next));
@@ -129,6 +130,7 @@ async fn erase_letters(
     client: &Client,
     keyspace: &str,
     prefix: &[u8],
+    is_finalized: bool,
 ) -> Result<(Option<u64>, String), Failure> {
     let all = rings::list(client).await?;
     let Some(ring) = rings::of_keyspace(&all, keyspace) else {
@@ -142,8 +144,10 @@ async fn erase_letters(
     match letters::erase(&store, |it| it.keyspace == keyspace && it.key.starts_with(prefix)).await {
         Ok(deleted) => Ok((Some(deleted), queues)),
         Err(error) if error.kind() != ErrorKind::NotAllowed => Err(letters_failure(&error)),
-        // A ring without subscriptions makes no letters.
-        Err(_) if !ring.keyspaces.contains(&subscriptions) => Ok((Some(0), queues)),
+        // No node could delete them yet, and a ring without subscriptions makes none.
+        Err(_) if !is_finalized && !ring.keyspaces.contains(&subscriptions) => {
+            Ok((Some(0), queues))
+        }
         Err(_) => Ok((None, queues)),
     }
 }
