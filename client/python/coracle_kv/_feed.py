@@ -229,7 +229,7 @@ class Task(_Work[Mode]):
         return False
 
     async def __aexit__(self: "Task[Async]", kind: object, error: object, trace: object) -> bool:
-        block, self._block = self._block, None
+        block, self._block, is_lost = self._block, None, False
         try:
             if block is not None:
                 timeout, watcher = block

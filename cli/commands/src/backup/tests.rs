@@ -233,7 +233,7 @@ async fn a_base_without_a_manifest_is_skipped_unless_it_was_complete() {
         backup.export(&format!("--base {} --at latest", version(1))).await;
         backup.export(&format!("--at {}", version(1))).await;
         backup.add_delta(2).await;
-        assert!(backup.export("--prefix a").await.contains("day2"), "the deltas replace it");
+        assert!(backup.export("--prefix d").await.contains("day2"), "the deltas replace it");
     }
 }
 

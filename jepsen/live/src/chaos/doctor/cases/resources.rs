@@ -45,7 +45,7 @@ pub(super) const CASES: &[Case<Steps>] = &[
         "overload",
         "bursts exceed the requests that a leader admits",
         Layout { settings: &["limits.requests_in_flight=16"], ..LAYOUT },
-        Expected::of(Problem::Overloaded, "n3"),
+        Expected { related: &["results_unreleased"], ..Expected::of(Problem::Overloaded, "n3") },
         |drill| Box::pin(flooded(drill, OVERLOAD, "fewer requests")),
     ),
     case(
