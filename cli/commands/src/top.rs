@@ -140,7 +140,7 @@ impl List<'_> {
         self.output.list(kind, columns, items)?;
         self.output.flush()?;
         let missing: Vec<String> =
-            missing.map(|(id, node)| format!("n{id} ({})", node.describe())).collect();
+            missing.map(|(id, node)| format!("n{id} ({})", node.state())).collect();
         if omitted > 0 {
             self.output.note(&format!("{omitted} more are not shown"));
         }

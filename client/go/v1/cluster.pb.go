@@ -347,7 +347,7 @@ type Losses struct {
 	// The lost nodes of all recoveries, ascending. Every node refuses them, and they then exit.
 	Nodes []uint64 `protobuf:"varint,1,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
 	// A version above all lost writes; 0 for none. Reads, watches and resume tokens with a lower
-	// version get VERSION_GONE, but see WatchRequest.passes_loss. Needs active version 4.
+	// version get VERSION_GONE, but see WatchRequest.passes_loss.
 	LostBefore uint64 `protobuf:"varint,2,opt,name=lost_before,json=lostBefore,proto3" json:"lost_before,omitempty"`
 	// The version up to which the latest loss has changed nothing.
 	KeptUpto      uint64 `protobuf:"varint,3,opt,name=kept_upto,json=keptUpto,proto3" json:"kept_upto,omitempty"`
@@ -777,7 +777,7 @@ type Node struct {
 	JoinNonce uint64 `protobuf:"varint,8,opt,name=join_nonce,json=joinNonce,proto3" json:"join_nonce,omitempty"`
 	// Share of replicas in thousandths of the default; 0 means 1,000.
 	Weight uint32 `protobuf:"varint,9,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The region that contains its zone; empty if it names none. Needs active version 4.
+	// The region that contains its zone; empty if it names none.
 	Region        string `protobuf:"bytes,10,opt,name=region,proto3" json:"region,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -922,9 +922,8 @@ type ShardMap struct {
 	// The longest round trip between nodes that the cluster's timeouts allow for, in milliseconds:
 	// the setting raft.round_trip. Clients lengthen their default timeouts by it.
 	RoundTripMs uint32 `protobuf:"varint,16,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
-	// The rings that have a layout, by id: `default` may have none, and needs active version 4 for
-	// one. Other rings need version 6, and only a call with the header `coracle-rings` learns of them
-	// and of their shards, keyspaces and nodes.
+	// The rings that have a layout, by id: `default` may have none. A node of 0.6.0 sends the others,
+	// with their shards, keyspaces and nodes, only to a call with the header `coracle-rings`.
 	Rings []*Ring `protobuf:"bytes,17,rep,name=rings,proto3" json:"rings,omitempty"`
 	// Whether the cluster has a backup of any kind. A node that starts then serves only once the
 	// controller has looked there for a cluster that has taken over.
@@ -1740,7 +1739,7 @@ type CreateKeyspaceRequest struct {
 	HasHistory bool `protobuf:"varint,4,opt,name=has_history,json=hasHistory,proto3" json:"has_history,omitempty"`
 	// Only validate the request.
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// See Keyspace.change_log_off. Needs active version 3.
+	// See Keyspace.change_log_off.
 	ChangeLogOff bool `protobuf:"varint,6,opt,name=change_log_off,json=changeLogOff,proto3" json:"change_log_off,omitempty"`
 	// The name of the ring that will hold its keys. With several rings, it may be empty only if the
 	// keyspace exists.
@@ -1886,7 +1885,7 @@ type UpdateKeyspaceRequest struct {
 	HasHistory bool `protobuf:"varint,3,opt,name=has_history,json=hasHistory,proto3" json:"has_history,omitempty"`
 	// Only validate the request.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// See Keyspace.change_log_off. True needs active version 3, and ends open watches.
+	// See Keyspace.change_log_off. True ends open watches.
 	ChangeLogOff  *bool `protobuf:"varint,5,opt,name=change_log_off,json=changeLogOff,proto3,oneof" json:"change_log_off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -278,8 +278,7 @@ type Condition_IfValue struct {
 }
 
 type Condition_IfPresent struct {
-	// The key must exist and not have expired. Needs the cluster's active version 4, or fails with
-	// UNSUPPORTED. Nodes of earlier releases refuse it with INVALID_ARGUMENT.
+	// The key must exist and not have expired.
 	IfPresent bool `protobuf:"varint,4,opt,name=if_present,json=ifPresent,proto3,oneof"`
 }
 
@@ -1510,14 +1509,12 @@ type Operation_Check struct {
 }
 
 type Operation_IncrementKeepTtl struct {
-	// Like increment, and gives a new counter a TTL. Needs the cluster's active version 2, or fails
-	// with UNSUPPORTED. A node of the first release refuses it with INVALID_ARGUMENT.
+	// Like increment, and gives a new counter a TTL.
 	IncrementKeepTtl *IncrementKeepTtlOperation `protobuf:"bytes,7,opt,name=increment_keep_ttl,json=incrementKeepTtl,proto3,oneof"`
 }
 
 type Operation_Touch struct {
-	// Changes the key's TTL. This kind and the following need the cluster's active version 4, or
-	// fail with UNSUPPORTED. Nodes of earlier releases refuse them with INVALID_ARGUMENT.
+	// Changes the key's TTL.
 	Touch *TouchOperation `protobuf:"bytes,8,opt,name=touch,proto3,oneof"`
 }
 
@@ -2381,7 +2378,7 @@ type CommitRequest struct {
 	KeyspaceIds []uint32 `protobuf:"varint,4,rep,packed,name=keyspace_ids,json=keyspaceIds,proto3" json:"keyspace_ids,omitempty"`
 	// For bulk writers, which group their keys by shard. The batch may then have 1,000 entities, but
 	// no range check. If its keys do not share a shard, as after a split, CROSS_ENTITY becomes the
-	// stored result of the request id: group them again, and use new ids. Needs active version 5.
+	// stored result of the request id: group them again, and use new ids.
 	OneShard      bool `protobuf:"varint,5,opt,name=one_shard,json=oneShard,proto3" json:"one_shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3661,7 +3658,7 @@ func (x *FixVersionResponse) GetPage() *ScanResponse {
 }
 
 // Keeps a version readable on one shard beyond the keyspace's history. If until_ms is 0, the leader
-// holds it for scans for five minutes, which releases before 0.5.0 refuse. Otherwise it is a pin.
+// holds it for scans for five minutes. Otherwise it is a pin.
 // Pins of one version merge and keep the latest expiry. For nodes only; clients get NOT_ALLOWED.
 type PinVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`

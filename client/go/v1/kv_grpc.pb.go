@@ -50,10 +50,9 @@ type KvServiceClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// Applies a batch of operations within one entity atomically.
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
-	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-	// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
-	// ring, or it fails with CROSS_RING.
+	// Applies a batch over any keys and keyspaces atomically, at one version. Within one entity,
+	// Write is cheaper. A batch whose keys share a shard is one write. Its keyspaces must belong to
+	// one ring, or it fails with CROSS_RING.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -260,10 +259,9 @@ type KvServiceServer interface {
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// Applies a batch of operations within one entity atomically.
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
-	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-	// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
-	// ring, or it fails with CROSS_RING.
+	// Applies a batch over any keys and keyspaces atomically, at one version. Within one entity,
+	// Write is cheaper. A batch whose keys share a shard is one write. Its keyspaces must belong to
+	// one ring, or it fails with CROSS_RING.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -571,8 +569,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type FeedServiceClient interface {
 	// Streams the changes of a range. The first request opens the watch; later ones carry only a
-	// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-	// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+	// check. Closing the request stream does not end the watch. Needs the role scan.
+	// A stream left unread for five minutes ends with OVERLOADED, and after a
 	// second if the node needs its memory. A node that is cut off from leaders ends its watches with
 	// NO_QUORUM. After any error, resume on another node from the last resolved version: later
 	// changes may come again, and none is missing. If the history does not reach back that far, the
@@ -638,8 +636,8 @@ func (c *feedServiceClient) Snapshot(ctx context.Context, in *SnapshotRequest, o
 // for forward compatibility
 type FeedServiceServer interface {
 	// Streams the changes of a range. The first request opens the watch; later ones carry only a
-	// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-	// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+	// check. Closing the request stream does not end the watch. Needs the role scan.
+	// A stream left unread for five minutes ends with OVERLOADED, and after a
 	// second if the node needs its memory. A node that is cut off from leaders ends its watches with
 	// NO_QUORUM. After any error, resume on another node from the last resolved version: later
 	// changes may come again, and none is missing. If the history does not reach back that far, the

@@ -347,15 +347,15 @@ pub mod cluster_command {
         /// Asks the receiver for the spans of a log entry. The sender ignores the response.
         #[prost(message, tag = "28")]
         TracedEntry(super::TracedEntry),
-        /// Asks the receiver to write a part of a delta, from active version 6 on. The response is a
+        /// Asks the receiver to write a part of a delta. The response is a
         /// PartWritten.
         #[prost(message, tag = "30")]
         WritePart(super::WritePart),
-        /// Asks the receiver to call a bucket for the controller, from active version 6 on. The response
+        /// Asks the receiver to call a bucket for the controller. The response
         /// is a BucketAnswer.
         #[prost(message, tag = "31")]
         BucketCall(super::BucketCall),
-        /// Asks the receiver where a ring has changes, from active version 6 on. The response is a
+        /// Asks the receiver where a ring has changes. The response is a
         /// ChangedArcs.
         #[prost(message, tag = "32")]
         FindChanges(super::FindChanges),
@@ -1517,7 +1517,7 @@ pub struct Adopt {
     /// Seed of the position hash.
     #[prost(uint64, tag = "3")]
     pub hash_seed: u64,
-    /// The cluster's active version, with which the node marks its data directory; 0 means 1.
+    /// The cluster's active version, with which the node marks its data directory; it counts as at least 6.
     #[prost(uint32, tag = "4")]
     pub active_version: u32,
 }
@@ -1639,14 +1639,14 @@ pub struct Operations {
     /// Recent admin requests, newest last.
     #[prost(message, repeated, tag = "12")]
     pub asked: ::prost::alloc::vec::Vec<AskedOperation>,
-    /// The regions whose size the cluster manages. Needs active version 4.
+    /// The regions whose size the cluster manages.
     #[prost(message, repeated, tag = "13")]
     pub scales: ::prost::alloc::vec::Vec<ScaleRecord>,
     /// Whether an operator has set the number of voters, so that surplus ones go even without
-    /// balancing. Needs active version 4.
+    /// balancing.
     #[prost(bool, tag = "14")]
     pub sheds_voters: bool,
-    /// The shard counts of the rings other than `default`. Needs active version 6.
+    /// The shard counts of the rings other than `default`.
     #[prost(message, repeated, tag = "15")]
     pub ring_shards: ::prost::alloc::vec::Vec<RingShards>,
 }
@@ -2018,7 +2018,7 @@ pub struct ChangedKey {
     pub version: u64,
 }
 /// Steps of batches for the leader of one shard, in Forward.body. As with a FeedRequest, the first
-/// two bytes identify it. It is sent only from active version 5.
+/// two bytes identify it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepsRequest {
     /// At least one. They are independent of each other.

@@ -47,8 +47,7 @@ pub mod condition {
         /// The key's current value must be these bytes.
         #[prost(bytes, tag = "3")]
         IfValue(::prost::bytes::Bytes),
-        /// The key must exist and not have expired. Needs the cluster's active version 4, or fails with
-        /// UNSUPPORTED. Nodes of earlier releases refuse it with INVALID_ARGUMENT.
+        /// The key must exist and not have expired.
         #[prost(bool, tag = "4")]
         IfPresent(bool),
     }
@@ -312,12 +311,10 @@ pub mod operation {
         /// Checks the condition without writing.
         #[prost(message, tag = "6")]
         Check(super::CheckOperation),
-        /// Like increment, and gives a new counter a TTL. Needs the cluster's active version 2, or fails
-        /// with UNSUPPORTED. A node of the first release refuses it with INVALID_ARGUMENT.
+        /// Like increment, and gives a new counter a TTL.
         #[prost(message, tag = "7")]
         IncrementKeepTtl(super::IncrementKeepTtlOperation),
-        /// Changes the key's TTL. This kind and the following need the cluster's active version 4, or
-        /// fail with UNSUPPORTED. Nodes of earlier releases refuse them with INVALID_ARGUMENT.
+        /// Changes the key's TTL.
         #[prost(message, tag = "8")]
         Touch(super::TouchOperation),
         /// Writes the value. A key that exists keeps its expiry, or stays without one. An absent or
@@ -518,7 +515,7 @@ pub struct CommitRequest {
     pub keyspace_ids: ::prost::alloc::vec::Vec<u32>,
     /// For bulk writers, which group their keys by shard. The batch may then have 1,000 entities, but
     /// no range check. If its keys do not share a shard, as after a split, CROSS_ENTITY becomes the
-    /// stored result of the request id: group them again, and use new ids. Needs active version 5.
+    /// stored result of the request id: group them again, and use new ids.
     #[prost(bool, tag = "5")]
     pub one_shard: bool,
 }
@@ -823,7 +820,7 @@ pub struct FixVersionResponse {
     pub page: ::core::option::Option<::prost::alloc::boxed::Box<ScanResponse>>,
 }
 /// Keeps a version readable on one shard beyond the keyspace's history. If until_ms is 0, the leader
-/// holds it for scans for five minutes, which releases before 0.5.0 refuse. Otherwise it is a pin.
+/// holds it for scans for five minutes. Otherwise it is a pin.
 /// Pins of one version merge and keep the latest expiry. For nodes only; clients get NOT_ALLOWED.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinVersionRequest {
@@ -1743,10 +1740,9 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("coracle.v1.KvService", "Write"));
             self.inner.unary(req, path, codec).await
         }
-        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-        /// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
-        /// ring, or it fails with CROSS_RING.
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Within one entity,
+        /// Write is cheaper. A batch whose keys share a shard is one write. Its keyspaces must belong to
+        /// one ring, or it fails with CROSS_RING.
         ///
         /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
         /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -1902,10 +1898,9 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::WriteRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
-        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
-        /// version 5, a batch whose keys share a shard is one write. Its keyspaces must belong to one
-        /// ring, or it fails with CROSS_RING.
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Within one entity,
+        /// Write is cheaper. A batch whose keys share a shard is one write. Its keyspaces must belong to
+        /// one ring, or it fails with CROSS_RING.
         ///
         /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
         /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -2579,8 +2574,8 @@ pub mod feed_service_client {
             self
         }
         /// Streams the changes of a range. The first request opens the watch; later ones carry only a
-        /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-        /// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+        /// check. Closing the request stream does not end the watch. Needs the role scan.
+        /// A stream left unread for five minutes ends with OVERLOADED, and after a
         /// second if the node needs its memory. A node that is cut off from leaders ends its watches with
         /// NO_QUORUM. After any error, resume on another node from the last resolved version: later
         /// changes may come again, and none is missing. If the history does not reach back that far, the
@@ -2657,8 +2652,8 @@ pub mod feed_service_server {
             + std::marker::Send
             + 'static;
         /// Streams the changes of a range. The first request opens the watch; later ones carry only a
-        /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-        /// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+        /// check. Closing the request stream does not end the watch. Needs the role scan.
+        /// A stream left unread for five minutes ends with OVERLOADED, and after a
         /// second if the node needs its memory. A node that is cut off from leaders ends its watches with
         /// NO_QUORUM. After any error, resume on another node from the last resolved version: later
         /// changes may come again, and none is missing. If the history does not reach back that far, the
@@ -2900,9 +2895,8 @@ pub mod queue_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Hands each task of a queue to one worker at a time, until a worker finishes it. Any node serves
-    /// any queue. Errors, headers and request ids are those of KvService. Every call but Push needs the
-    /// cluster's active version 6, or fails with UNSUPPORTED. The roles are needed on the prefix NAME/ of
-    /// the keyspace "queues", which `coracle queue create` creates.
+    /// any queue. Errors, headers and request ids are those of KvService. The roles are needed on the
+    /// prefix NAME/ of the keyspace "queues", which `coracle queue create` creates.
     #[derive(Debug, Clone)]
     pub struct QueueServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3170,9 +3164,8 @@ pub mod queue_service_server {
         ) -> std::result::Result<tonic::Response<super::WaitResponse>, tonic::Status>;
     }
     /// Hands each task of a queue to one worker at a time, until a worker finishes it. Any node serves
-    /// any queue. Errors, headers and request ids are those of KvService. Every call but Push needs the
-    /// cluster's active version 6, or fails with UNSUPPORTED. The roles are needed on the prefix NAME/ of
-    /// the keyspace "queues", which `coracle queue create` creates.
+    /// any queue. Errors, headers and request ids are those of KvService. The roles are needed on the
+    /// prefix NAME/ of the keyspace "queues", which `coracle queue create` creates.
     #[derive(Debug)]
     pub struct QueueServiceServer<T> {
         inner: Arc<T>,
@@ -3582,7 +3575,7 @@ pub struct Losses {
     #[prost(uint64, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<u64>,
     /// A version above all lost writes; 0 for none. Reads, watches and resume tokens with a lower
-    /// version get VERSION_GONE, but see WatchRequest.passes_loss. Needs active version 4.
+    /// version get VERSION_GONE, but see WatchRequest.passes_loss.
     #[prost(uint64, tag = "2")]
     pub lost_before: u64,
     /// The version up to which the latest loss has changed nothing.
@@ -3714,7 +3707,7 @@ pub struct Node {
     /// Share of replicas in thousandths of the default; 0 means 1,000.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
-    /// The region that contains its zone; empty if it names none. Needs active version 4.
+    /// The region that contains its zone; empty if it names none.
     #[prost(string, tag = "10")]
     pub region: ::prost::alloc::string::String,
 }
@@ -3773,9 +3766,8 @@ pub struct ShardMap {
     /// the setting raft.round_trip. Clients lengthen their default timeouts by it.
     #[prost(uint32, tag = "16")]
     pub round_trip_ms: u32,
-    /// The rings that have a layout, by id: `default` may have none, and needs active version 4 for
-    /// one. Other rings need version 6, and only a call with the header `coracle-rings` learns of them
-    /// and of their shards, keyspaces and nodes.
+    /// The rings that have a layout, by id: `default` may have none. A node of 0.6.0 sends the others,
+    /// with their shards, keyspaces and nodes, only to a call with the header `coracle-rings`.
     #[prost(message, repeated, tag = "17")]
     pub rings: ::prost::alloc::vec::Vec<Ring>,
     /// Whether the cluster has a backup of any kind. A node that starts then serves only once the
@@ -3924,7 +3916,7 @@ pub struct CreateKeyspaceRequest {
     /// Only validate the request.
     #[prost(bool, tag = "5")]
     pub validate_only: bool,
-    /// See Keyspace.change_log_off. Needs active version 3.
+    /// See Keyspace.change_log_off.
     #[prost(bool, tag = "6")]
     pub change_log_off: bool,
     /// The name of the ring that will hold its keys. With several rings, it may be empty only if the
@@ -3955,7 +3947,7 @@ pub struct UpdateKeyspaceRequest {
     /// Only validate the request.
     #[prost(bool, tag = "4")]
     pub validate_only: bool,
-    /// See Keyspace.change_log_off. True needs active version 3, and ends open watches.
+    /// See Keyspace.change_log_off. True ends open watches.
     #[prost(bool, optional, tag = "5")]
     pub change_log_off: ::core::option::Option<bool>,
 }
@@ -5092,8 +5084,8 @@ pub mod import_service_client {
         /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
         /// request id: repeating it is harmless, so repeat it after any error that may pass.
         ///
-        /// A standby's import needs ADMIN on the cluster and active version 4. That of a restore needs a
-        /// primary, ADMIN on the keyspace and active version 6.
+        /// A standby's import needs ADMIN on the cluster. That of a restore needs a primary, and ADMIN on
+        /// the keyspace.
         ///
         /// It fails with NOT_ALLOWED if the cluster has another role, with KEYSPACE_CLOSED if the fence is
         /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
@@ -5119,7 +5111,7 @@ pub mod import_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads one file of a backup on this node, checks it, and imports its records. It needs ADMIN on
-        /// the cluster and active version 6. Repeating the same request is harmless, on any node.
+        /// the cluster. Repeating the same request is harmless, on any node.
         ///
         /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
         /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
@@ -5164,8 +5156,8 @@ pub mod import_service_server {
         /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
         /// request id: repeating it is harmless, so repeat it after any error that may pass.
         ///
-        /// A standby's import needs ADMIN on the cluster and active version 4. That of a restore needs a
-        /// primary, ADMIN on the keyspace and active version 6.
+        /// A standby's import needs ADMIN on the cluster. That of a restore needs a primary, and ADMIN on
+        /// the keyspace.
         ///
         /// It fails with NOT_ALLOWED if the cluster has another role, with KEYSPACE_CLOSED if the fence is
         /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
@@ -5174,7 +5166,7 @@ pub mod import_service_server {
             request: tonic::Request<super::ImportRequest>,
         ) -> std::result::Result<tonic::Response<super::ImportResponse>, tonic::Status>;
         /// Reads one file of a backup on this node, checks it, and imports its records. It needs ADMIN on
-        /// the cluster and active version 6. Repeating the same request is harmless, on any node.
+        /// the cluster. Repeating the same request is harmless, on any node.
         ///
         /// It fails with NOT_ALLOWED if neither `backup.allow` nor `backup.read` covers the URL, if the node
         /// lacks the key, or if the file is missing or damaged as this node sees it. The caller then reads
@@ -5409,13 +5401,13 @@ pub struct InitRequest {
     /// See ShardMap.continues.
     #[prost(string, tag = "5")]
     pub continues: ::prost::alloc::string::String,
-    /// Id of a primary, to create its standby. Every node must know active version 4.
+    /// Id of a primary, to create its standby.
     #[prost(string, tag = "6")]
     pub standby_of: ::prost::alloc::string::String,
     /// With standby_of, the primary's ShardMap.hash_seed.
     #[prost(uint64, tag = "7")]
     pub hash_seed: u64,
-    /// The layout of the ring `default`, instead of `replicas`. Every node must know active version 4.
+    /// The layout of the ring `default`, instead of `replicas`.
     #[prost(message, optional, tag = "8")]
     pub layout: ::core::option::Option<LayoutOptions>,
     /// Whether to form the cluster although another one claims some of its nodes.
@@ -6904,8 +6896,7 @@ impl Survive {
 pub enum RingAction {
     /// Changes the layout of a ring that exists.
     Set = 0,
-    /// Creates a ring with empty shards. Repeating it with the same layout changes nothing. Needs
-    /// active version 6 and ADMIN.
+    /// Creates a ring with empty shards. Repeating it with the same layout changes nothing. Needs ADMIN.
     Create = 1,
     /// Removes a ring that has no keyspaces and no backups. Needs ADMIN.
     Remove = 2,
@@ -7598,7 +7589,7 @@ pub mod admin_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
-        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        /// move afterwards, even while balancing is off. Idempotent.
         pub async fn set_ring(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRingRequest>,
@@ -7648,8 +7639,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "GetScale"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
-        /// version 4, and the setting node.slot on every node of the region.
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs the
+        /// setting node.slot on every node of the region.
         pub async fn set_scale(
             &mut self,
             request: impl tonic::IntoRequest<super::SetScaleRequest>,
@@ -7675,7 +7666,7 @@ pub mod admin_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
-        /// balancing is off. Idempotent. Needs active version 4.
+        /// balancing is off. Idempotent.
         pub async fn set_voters(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVotersRequest>,
@@ -8126,7 +8117,7 @@ pub mod admin_service_server {
             tonic::Status,
         >;
         /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
-        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        /// move afterwards, even while balancing is off. Idempotent.
         async fn set_ring(
             &self,
             request: tonic::Request<super::SetRingRequest>,
@@ -8139,8 +8130,8 @@ pub mod admin_service_server {
             tonic::Response<super::GetScaleResponse>,
             tonic::Status,
         >;
-        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
-        /// version 4, and the setting node.slot on every node of the region.
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs the
+        /// setting node.slot on every node of the region.
         async fn set_scale(
             &self,
             request: tonic::Request<super::SetScaleRequest>,
@@ -8149,7 +8140,7 @@ pub mod admin_service_server {
             tonic::Status,
         >;
         /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
-        /// balancing is off. Idempotent. Needs active version 4.
+        /// balancing is off. Idempotent.
         async fn set_voters(
             &self,
             request: tonic::Request<super::SetVotersRequest>,
@@ -9582,10 +9573,10 @@ pub struct Issuer {
     /// PEM certificates that are trusted for fetching; empty for the system's.
     #[prost(string, tag = "7")]
     pub ca_pem: ::prost::alloc::string::String,
-    /// The claim that must hold the audience; empty for `aud`. Needs active version 4.
+    /// The claim that must hold the audience; empty for `aud`.
     #[prost(string, tag = "8")]
     pub audience_claim: ::prost::alloc::string::String,
-    /// The https URL of the JWK set; empty for OpenID discovery. Needs active version 4.
+    /// The https URL of the JWK set; empty for OpenID discovery.
     #[prost(string, tag = "9")]
     pub jwks_url: ::prost::alloc::string::String,
 }
@@ -10794,7 +10785,6 @@ pub struct BackupSettings {
     #[prost(string, repeated, tag = "6")]
     pub without: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the cluster also writes deltas, so that every moment after a base can be restored.
-    /// Needs active version 4.
     #[prost(bool, tag = "7")]
     pub continuous: bool,
     /// The name of the ring whose keyspaces it copies; empty means `default`. It never changes.
@@ -12106,8 +12096,7 @@ pub mod standby_service_client {
     /// 1. Report `progress`. Repeat from 2.
     ///
     /// Before a promotion, send `check_open` and `check_backup` to the standby, and for a switchover
-    /// `check_retire` to the primary. Repeat `check_open` just before `decide`. Nodes of 0.3.0 answer
-    /// these, `store` and `load` with INVALID_ARGUMENT.
+    /// `check_retire` to the primary. Repeat `check_open` just before `decide`.
     ///
     /// To switch over:
     ///
@@ -12234,7 +12223,7 @@ pub mod standby_service_client {
                 .insert(GrpcMethod::new("coracle.v1.StandbyService", "GetStandby"));
             self.inner.unary(req, path, codec).await
         }
-        /// Performs one step. Needs ADMIN and active version 4.
+        /// Performs one step. Needs ADMIN.
         pub async fn change_standby(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeStandbyRequest>,
@@ -12282,7 +12271,7 @@ pub mod standby_service_server {
             tonic::Response<super::GetStandbyResponse>,
             tonic::Status,
         >;
-        /// Performs one step. Needs ADMIN and active version 4.
+        /// Performs one step. Needs ADMIN.
         async fn change_standby(
             &self,
             request: tonic::Request<super::ChangeStandbyRequest>,
@@ -12303,8 +12292,7 @@ pub mod standby_service_server {
     /// 1. Report `progress`. Repeat from 2.
     ///
     /// Before a promotion, send `check_open` and `check_backup` to the standby, and for a switchover
-    /// `check_retire` to the primary. Repeat `check_open` just before `decide`. Nodes of 0.3.0 answer
-    /// these, `store` and `load` with INVALID_ARGUMENT.
+    /// `check_retire` to the primary. Repeat `check_open` just before `decide`.
     ///
     /// To switch over:
     ///
@@ -13787,19 +13775,23 @@ pub mod recovery_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
-    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum. In a cluster
-    /// with several rings, it also needs the header `coracle-rings`.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
     ///
     /// A recovery takes these steps:
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
-    ///   nor decommissioned. Give up if one is silent, or hears a lost node.
+    ///   nor decommissioned. Give up if one is silent, or hears a lost node. A gone node also remains
+    ///   if it answers, the map still gives it replicas, and no recovery has shut it out.
     /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
     ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may
     ///   wait for another.
+    ///
+    /// A planned data shard with more remaining voters than a majority may still take writes. Complete
+    /// RECOVERY_PHASE_SHUT_OUT on its nodes one after the other, and then survey again. If another
+    /// replica is now the newest, go on with a plan of the next generation.
     ///
     /// Every phase is idempotent, so an interrupted recovery starts again at step 1. CONFLICT and
     /// INVALID_ARGUMENT are refusals, whose message is meant for the operator. Ordinary repair then adds
@@ -13969,19 +13961,23 @@ pub mod recovery_service_server {
         >;
     }
     /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
-    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum. In a cluster
-    /// with several rings, it also needs the header `coracle-rings`.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
     ///
     /// A recovery takes these steps:
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
-    ///   nor decommissioned. Give up if one is silent, or hears a lost node.
+    ///   nor decommissioned. Give up if one is silent, or hears a lost node. A gone node also remains
+    ///   if it answers, the map still gives it replicas, and no recovery has shut it out.
     /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
     ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may
     ///   wait for another.
+    ///
+    /// A planned data shard with more remaining voters than a majority may still take writes. Complete
+    /// RECOVERY_PHASE_SHUT_OUT on its nodes one after the other, and then survey again. If another
+    /// replica is now the newest, go on with a plan of the next generation.
     ///
     /// Every phase is idempotent, so an interrupted recovery starts again at step 1. CONFLICT and
     /// INVALID_ARGUMENT are refusals, whose message is meant for the operator. Ordinary repair then adds

@@ -236,7 +236,7 @@ async fn adopt_all(
             cluster_id: plan.cluster_id.clone(),
             node: node.id,
             hash_seed: plan.hash_seed,
-            active_version: plan.active_version,
+            active_version: formats::from_wire(plan.active_version),
         };
         if node.peer_address == local {
             if let Err(error) = store.adopt(&adopt) {

@@ -454,7 +454,14 @@ impl IdentityStore for DataDir {
         if adopt.node == 0 {
             return Err("0 is not a valid node id".to_owned());
         }
-        let version = formats::from_wire(adopt.active_version);
+        let version = adopt.active_version;
+        // This node would propose entries that the others' marks do not cover.
+        if version < formats::FLOOR {
+            return Err(format!(
+                "the cluster is at active version {version}: this node joins it once you have \
+                 run `coracle upgrade finalize` there"
+            ));
+        }
         self.check_known(version)?;
         let dir = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
         let identity = dir.adopt_marked(cluster, NodeId(adopt.node), adopt.hash_seed, version);

@@ -34,9 +34,9 @@ impl Node {
     pub async fn check_peer_releases(parts: &NodeParts) -> Result<(), String> {
         let (fs, dir) = (&*parts.fs, &parts.config.node.data_dir);
         // The start reports an unreadable directory.
-        let (Ok(last_use), Ok(peers)) = (Identity::last_use(fs, dir), Peers::load(fs, dir)) else {
-            return Ok(());
-        };
+        let Ok(last_use) = Identity::last_use(fs, dir) else { return Ok(()) };
+        // The start would mark the directory before it fails on this file.
+        let peers = Peers::load(fs, dir).map_err(|error| error.to_string())?;
         let mut start = Start {
             own: parts.config.release(),
             last: last_use.as_ref().map(|(_, release)| *release),

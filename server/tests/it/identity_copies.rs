@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_proto::formats::FLOOR;
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
@@ -146,7 +147,7 @@ fn suspect_copy_keeps_its_original_start_history() {
 
     let running = open(&dir("n3"));
     let cluster_id = "00000000-0000-4000-8000-000000000000".to_owned();
-    let adopt = Adopt { cluster_id, node: 3, ..Default::default() };
+    let adopt = Adopt { cluster_id, node: 3, active_version: FLOOR, ..Default::default() };
     running.adopt(&adopt).expect("adopted");
     begin(&running);
     learn_start(&running, 4);

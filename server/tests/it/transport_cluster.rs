@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coracle_proto::formats::FLOOR;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Adopt, Join, KnownNode};
 use coracle_raft::network::transport::{Lane, TransportError};
@@ -131,7 +132,12 @@ async fn fresh_nodes_discover_each_other_and_join() {
     for (node, id) in [(&nodes[2], 1), (&nodes[0], 2), (&nodes[1], 3)] {
         if id > 1 {
             let address = node.transport.local_node().peer_address;
-            let adopt = Adopt { cluster_id: "c".into(), node: id, ..Default::default() };
+            let adopt = Adopt {
+                cluster_id: "c".into(),
+                node: id,
+                active_version: FLOOR,
+                ..Default::default()
+            };
             let to = Target::Address(address);
             let answer = nodes[2].transport.command(to, Kind::Adopt(adopt), LONG).await;
             assert!(matches!(answer, Ok(Kind::Done(_))), "{answer:?}");
@@ -175,7 +181,8 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
 
     // Members are discovered too, and commands accept a name.
     fourth.transport.set_identity("c", NodeId(4));
-    let adopt = Adopt { cluster_id: "c".into(), node: 1, ..Default::default() };
+    let adopt =
+        Adopt { cluster_id: "c".into(), node: 1, active_version: FLOOR, ..Default::default() };
     let to = Target::Address("all:1".into());
     let answer = nodes[0].transport.command(to, Kind::Adopt(adopt), LONG).await;
     assert!(matches!(answer, Ok(Kind::Done(done)) if done.error == "from 0"));

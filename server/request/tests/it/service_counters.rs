@@ -9,7 +9,7 @@ use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server_request::context::RequestContext;
 
-use crate::service_harness::{Nodes, get, key_on, put, shard_map};
+use crate::service_harness::{Nodes, get, key_on, put};
 
 fn increment(key: &str, ttl_ms: u64) -> Operation {
     write(key, Kind::IncrementKeepTtl(v1::IncrementKeepTtlOperation { by: 1, ttl_ms }))
