@@ -247,6 +247,7 @@ impl Batch {
             limits::check_commit_entities(entities)?;
             return Ok(WireOperation::Commit(v1::CommitRequest { items, ..Default::default() }));
         }
+        let keyspace = items[0].keyspace.clone();
         let operations = items.into_iter().filter_map(|item| match item.kind {
             Some(ItemKind::Operation(operation)) => Some(operation),
             _ => None,

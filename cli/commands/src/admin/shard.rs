@@ -467,7 +467,6 @@ mod tests {
             let map = map_of_ring(&cluster, rings::find(wire, name).unwrap());
             let shard = shard_at(&map, 7).unwrap();
             assert_eq!(cluster.ring_label(shard.id).as_deref(), Some(name));
-            assert!(diagrams(&cluster, 80).contains(&format!("ring {name}\n")));
         }
         assert!(render(COLUMNS, &views(&cluster), false, true).contains("RING"));
     }

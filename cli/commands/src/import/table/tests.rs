@@ -288,7 +288,7 @@ fn a_row_of_totals_causes_a_warning() {
 
 #[test]
 fn any_export_is_read_back_under_any_name() {
-    let texts: [&[u8]; 16] = [
+    let texts: [&[u8]; 18] = [
         b"a",
         b" ",
         b"{user}:1",
