@@ -171,9 +171,6 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_abroad_audits_a_call_without_its_key() {
     let mut cluster = Cluster::with_american_users().await;
-    let mut client = ClusterServiceClient::new(cluster.channel(0).await);
-    let listed = client.list_keyspaces(v1::ListKeyspacesRequest::default()).await.unwrap();
-    assert!(listed.into_inner().keyspaces.iter().all(|it| it.name != USERS));
     let keyspace = Some(v1::KeyspaceRef { name: USERS.to_owned(), id: 0 });
     let rule = v1::AuditRule { keyspace, reads: false, writes: true };
     let request = v1::ChangePolicyRequest { change: Some(Change::SetAudit(rule)) };

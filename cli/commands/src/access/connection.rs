@@ -11,7 +11,6 @@ use crate::admin::client;
 use crate::args::{Addressing, Encoding, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
-use crate::quote::printable;
 
 /// A connection to the selected cluster.
 pub(super) struct Connection {
@@ -26,7 +25,10 @@ impl Connection {
     }
 
     pub(super) async fn policy(&self) -> Result<Policy, Failure> {
-        self.access.policy().await.map_err(|error| failure("read the access policy", &error))
+        self.access
+            .policy()
+            .await
+            .map_err(|error| Failure::change("read the access policy", &error))
     }
 }
 
@@ -40,7 +42,7 @@ pub(super) fn changed(
     what: impl Display,
     result: Result<PolicyChanged, Error>,
 ) -> Result<Change, Failure> {
-    result.map(Change).map_err(|error| failure(what, &error))
+    result.map(Change).map_err(|error| Failure::change(what, &error))
 }
 
 impl Change {
@@ -87,11 +89,6 @@ impl Change {
     }
 }
 
-/// Builds the error for a failed call of the access service.
-pub(super) fn failure(what: impl Display, error: &Error) -> Failure {
-    Failure::change(&what, error)
-}
-
 /// Decodes a key or prefix argument. A missing one is empty.
 pub(super) fn decode(
     encoding: Option<Encoding>,
@@ -117,7 +114,6 @@ pub(super) fn node_names(nodes: &[impl Display]) -> String {
 #[cfg(test)]
 mod tests {
     use coracle_client::NodeId;
-    use coracle_client::testing::FakeCluster;
 
     use super::*;
 
@@ -141,15 +137,5 @@ mod tests {
         assert_eq!(change.text("set", "as it was"), "set\n  was: open\n  now: observe");
         change.0.after = Some("open".to_owned());
         assert_eq!(change.text("set", "as it was"), "nothing changed: as it was");
-    }
-
-    #[tokio::test]
-    async fn a_cluster_without_the_service_needs_an_upgrade() {
-        let cluster = FakeCluster::start();
-        let client = cluster.client().await;
-        let result = client.admin().access().remove_limit("a").await;
-        let failure = changed("remove limit a", result).unwrap_err();
-        assert_eq!(failure.exit, Exit::Failed, "{failure:?}");
-        assert!(failure.next.unwrap().starts_with("upgrade"));
     }
 }

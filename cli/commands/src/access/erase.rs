@@ -69,7 +69,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     };
     // The record comes first, so that no deletion is missing from it.
     let recorded = access.record_erasure(&name, prefix.clone()).await;
-    let recorded = recorded.map_err(|error| connection::failure("record the erasure", &error))?;
+    let recorded = recorded.map_err(|error| Failure::change("record the erasure", &error))?;
     let incomplete = |failure: Failure| Failure {
         what: format!("the erasure is recorded, but not complete: {}", failure.what),
         ..failure
@@ -172,7 +172,7 @@ async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
     let (mut erasures, mut resume_token) = (Vec::new(), None);
     loop {
         let page = connection.access.erasures(resume_token).await;
-        let page = page.map_err(|error| connection::failure("list the erasures", &error))?;
+        let page = page.map_err(|error| Failure::change("list the erasures", &error))?;
         erasures.extend(page.erasures);
         resume_token = page.resume_token;
         if resume_token.is_none() {

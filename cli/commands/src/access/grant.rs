@@ -159,7 +159,7 @@ pub(super) async fn explain(
     let key = connection::decode(explain.encoding, "the key", explain.key.as_deref())?;
     let wanted = Grant::new(explain.principal, explain.role, explain.keyspace).with_prefix(key);
     let answer = Connection::open(global).await?.access.explain(&wanted).await;
-    let answer = answer.map_err(|error| connection::failure("check the grants", &error))?;
+    let answer = answer.map_err(|error| Failure::change("check the grants", &error))?;
     let explanation = ExplanationView {
         granted: answer.grant.is_some(),
         grant: answer.grant.as_ref().map(view),

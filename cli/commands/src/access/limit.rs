@@ -57,7 +57,7 @@ pub async fn run(command: args::Limit, global: &Global, output: &Output) -> Resu
                 match connection.access.usage().await {
                     Ok(reported) => usage = reported,
                     Err(error) => {
-                        let failure = connection::failure("read the stored bytes", &error);
+                        let failure = Failure::change("read the stored bytes", &error);
                         output.note(&format!("warning: {}", failure.what));
                     }
                 }

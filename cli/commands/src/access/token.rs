@@ -107,7 +107,7 @@ async fn create(
         Ok(policy) => policy.tokens,
         // Adding the token is refused too, and that error names the right role.
         Err(error) if error.kind() == ErrorKind::NotAllowed => Vec::new(),
-        Err(error) => return Err(connection::failure("read the access policy", &error)),
+        Err(error) => return Err(Failure::change("read the access policy", &error)),
     };
     let previous = tokens.iter().filter(|it| it.name == name).max_by_key(|it| it.created_at_ms);
     let lifetime = previous.and_then(|it| Some(days_between(it.created_at_ms, it.expires_at_ms?)));

@@ -54,7 +54,7 @@ pub async fn run(global: &Global, output: &Output) -> Result<(), Failure> {
     // printing without it.
     let policy = connection.access.policy().await.ok();
     let usage = connection.access.usage().await;
-    let usage = usage.map_err(|error| connection::failure("read the usage", &error))?;
+    let usage = usage.map_err(|error| Failure::change("read the usage", &error))?;
     let findings = Findings::of(&usage, policy.as_ref().map_or(0, |policy| policy.revision));
     let next = findings.next_step(policy.map(|policy| policy.mode));
     let view = UsageView { items: by_principal(&usage), findings, next };

@@ -300,6 +300,10 @@ fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, St
         return Ok(format);
     }
     match extension.as_str() {
+        // The first release exports NDJSON to a name that ends in `.TSV`.
+        "tsv" if text.starts_with(b"{\"key\":") && !text.contains(&b'\t') => {
+            Ok(RecordFormat::Ndjson)
+        }
         "tsv" => Ok(RecordFormat::Tsv),
         "ndjson" | "jsonl" | "json" => Ok(RecordFormat::Ndjson),
         "csv" if !text.trim_ascii_start().starts_with(b"{") => Ok(RecordFormat::Csv),

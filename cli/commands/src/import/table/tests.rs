@@ -194,7 +194,7 @@ fn exports_of_the_first_release_are_read() {
         assert_eq!(read("a.tsv", line.as_bytes(), &none), expected);
     }
     let ndjson = b"{\"key\":{\"utf8\":\"a\"},\"value\":{\"utf8\":\"b\"}}\n";
-    for name in ["a.csv", "a.txt", "-"] {
+    for name in ["a.TSV", "a.csv", "a.txt", "-"] {
         assert_eq!(read(name, ndjson, &none), Ok(vec!["a=b".to_owned()]), "{name}");
     }
 }
