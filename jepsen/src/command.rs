@@ -151,7 +151,7 @@ pub enum Command {
     Restart(restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
     #[command(after_help = "Examples:\n  \
-        coracle-jepsen security --from old/coracle\n  \
+        coracle-jepsen security --quick\n  \
         coracle-jepsen security --only rotation --only limits --dir logs")]
     Security(security::Options),
     /// Real processes: a backup under faults, all disks wiped, and restores against a ledger

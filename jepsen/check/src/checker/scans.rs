@@ -6,14 +6,10 @@
 //! appear or not, but always at the same version.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{LOST, Violation};
-use crate::history::calls::{Call, CallEnd};
-use crate::ledger::{self, Ack, Fate, Record, Request};
+use crate::ledger::{self, Record, Request};
 
 /// Maximum number of violations described per scan; the rest are only counted.
 const REPORTED_MAX: usize = 20;
@@ -55,7 +51,7 @@ pub struct ScanChecker {
 }
 
 /// An entry returned by a scan.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ScanEntry {
     /// The key's number.
     pub key: u64,
@@ -101,28 +97,6 @@ impl ScanVerdict {
     }
 }
 
-/// An operation in a stored history of the workload `scan`, which releases up to 0.3.0 ran.
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ScanOp {
-    /// Writes or deletes a key.
-    Write {
-        /// The key's number.
-        key: u64,
-        /// The write's effect.
-        left: Effect,
-        /// The acknowledged version; 0 without a response.
-        version: u64,
-    },
-    /// Reads all keys.
-    Scan {
-        /// The version that the scan reported.
-        version: u64,
-        /// The entries, in the order returned.
-        entries: Vec<ScanEntry>,
-    },
-}
-
 /// Returns the 16-byte key for `number`. Keys sort in numeric order.
 pub fn key(number: u64) -> String {
     format!("k{number:015}")
@@ -134,47 +108,6 @@ pub fn number(key: &[u8]) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
-    let mut checker = ScanChecker::new(Instant::now());
-    let (mut record, mut scans) = (Record::new(), Vec::new());
-    for (at, call) in calls.iter().enumerate() {
-        match (&call.act, call.end) {
-            (ScanOp::Write { key, left: effect, version }, CallEnd::Ok) => {
-                checker.add(&mut record, *key, Some(*version), *effect, call.ended_us);
-            }
-            (ScanOp::Write { key, left: effect, .. }, CallEnd::Unknown) => {
-                checker.add(&mut record, *key, None, *effect, call.ended_us);
-            }
-            (ScanOp::Scan { version, entries }, CallEnd::Ok) => {
-                let (version, began_us, entries) = (*version, call.began_us, entries.clone());
-                scans.push((at as u64, ObservedScan { version, began_us, entries }));
-            }
-            _ => {}
-        }
-    }
-    scans.sort_by_key(|(_, scan)| scan.version);
-    let mut violations = Vec::new();
-    for (at, scan) in &scans {
-        let verdict = checker.check_scan(&record, scan);
-        for rule in verdict.violations.keys() {
-            let why = verdict.reported.iter().find(|reported| reported.starts_with(rule));
-            let why = format!(
-                "{}; {} in total",
-                why.map_or("", String::as_str),
-                verdict.violations[rule]
-            );
-            let rule = if ["missing", "stale"].contains(rule) { LOST } else { *rule };
-            let key = format!("scan at {}", scan.version);
-            violations.push(Violation { rule, key, why, calls: vec![*at] });
-        }
-    }
-    if scans.is_empty() {
-        violations.push(Violation::no_final_read("there are no scans"));
-    }
-    violations
-}
-
 impl ScanChecker {
     /// Creates a checker whose clock starts at `origin`, before the first write.
     pub fn new(origin: Instant) -> ScanChecker {
@@ -184,26 +117,6 @@ impl ScanChecker {
     /// Returns a moment on the checker's clock.
     pub fn time_us(&self, moment: Instant) -> u64 {
         (moment - self.origin).as_micros() as u64
-    }
-
-    /// Adds a write of a stored history to `record`. Without a version, its outcome is unknown.
-    fn add(
-        &self,
-        record: &mut Record,
-        number: u64,
-        version: Option<u64>,
-        effect: Effect,
-        at_us: u64,
-    ) {
-        let put = |value| ledger::Effect::Put { value, ttl_ms: None };
-        let acknowledged = |version| Fate::Acknowledged(Ack { version, ..Ack::default() });
-        let ended = self.origin + Duration::from_micros(at_us);
-        record.entry(key(number)).or_default().push(Request {
-            effect: effect.map_or(ledger::Effect::Delete, put),
-            fate: version.map_or(Fate::Pending, acknowledged),
-            began: ended,
-            ended,
-        });
     }
 
     fn history(&self, writes: &[Request]) -> KeyHistory {
@@ -323,16 +236,27 @@ impl KeyHistory {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
-    use crate::checker::FINAL_READ;
+    use crate::ledger::{Ack, Fate};
 
     /// Returns a check against ten keys written at versions 100 to 109. Key 3 is overwritten at
     /// 120, 4 deleted at 121, 5 deleted and rewritten, 6 overwritten after the scan's version. Key
     /// 2 may have an `unknown` write.
     fn checker(unknown: Option<Effect>) -> impl FnMut(&ObservedScan) -> ScanVerdict {
         let (mut checker, mut record) = (ScanChecker::new(Instant::now()), Record::new());
-        let mut add =
-            |key, version, effect, at_us| checker.add(&mut record, key, version, effect, at_us);
+        let mut add = |number, version: Option<u64>, effect: Effect, at_us| {
+            let put = |value| ledger::Effect::Put { value, ttl_ms: None };
+            let acknowledged = |version| Fate::Acknowledged(Ack { version, ..Ack::default() });
+            let ended = checker.origin + Duration::from_micros(at_us);
+            record.entry(key(number)).or_default().push(Request {
+                effect: effect.map_or(ledger::Effect::Delete, put),
+                fate: version.map_or(Fate::Pending, acknowledged),
+                began: ended,
+                ended,
+            });
+        };
         (0..10).for_each(|key| add(key, Some(100 + key), Some(key), 1));
         add(3, Some(120), Some(33), 2);
         add(4, Some(121), None, 2);
@@ -383,30 +307,6 @@ mod tests {
         let unwritten = ScanEntry { key: 77, version: 150, value: 1 };
         assert_eq!(violated_rules(|scan| scan.entries.push(unwritten)), ["never written"]);
         assert_eq!(violated_rules(|scan| scan.began_us = 10), ["begins too early"]);
-    }
-
-    #[test]
-    fn whole_history_is_checked() {
-        use crate::history::calls::call;
-        let write = |key, version| ScanOp::Write { key, left: Some(key), version };
-        let scan = |keys: &[u64]| {
-            let returned = |key: &u64| ScanEntry { key: *key, version: 10 + *key, value: *key };
-            ScanOp::Scan { version: 20, entries: keys.iter().map(returned).collect() }
-        };
-        let broken = |keys: &[u64]| {
-            let calls = [
-                call(1, [1, 2], CallEnd::Ok, write(1, 11)),
-                call(1, [3, 4], CallEnd::Ok, write(2, 12)),
-                call(1, [5, 6], CallEnd::Unknown, write(3, 0)),
-                call(1, [5, 6], CallEnd::Fail, write(4, 0)),
-                call(2, [7, 8], CallEnd::Ok, scan(keys)),
-            ];
-            check(&calls).iter().map(|violation| violation.rule).collect::<Vec<_>>()
-        };
-        assert_eq!((broken(&[1, 2]), broken(&[1, 2, 3])), (Vec::new(), Vec::new()));
-        assert_eq!(broken(&[1]), [LOST]);
-        assert_eq!(broken(&[1, 2, 4]), ["never written"]);
-        assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 
     #[test]

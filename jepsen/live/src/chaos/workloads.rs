@@ -14,7 +14,7 @@ use std::time::Duration;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::checker::cycles::Step;
-use coracle_jepsen_check::checker::{LOST, Violation, scans, search, witness};
+use coracle_jepsen_check::checker::{LOST, Violation, search, witness};
 use coracle_jepsen_check::history::calls::{self, Call, Calls};
 use coracle_jepsen_check::history::{History, Recorder};
 use coracle_jepsen_check::situation::Coverage;
@@ -35,8 +35,6 @@ use crate::testbed::{Testbed, until};
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
 const REGISTERS: Load = Load { keys: 12, value_bytes: 32, pause_ms_max: 150, open_max: 1 };
-/// A workload of the releases up to 0.3.0, whose stored histories can still be checked.
-const SCAN: &str = "scan";
 
 /// A violation found by a checker.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -304,11 +302,6 @@ pub(crate) fn write(workloads: &[Box<dyn DynWorkload>], dir: &Path) -> Result<()
     Ok(())
 }
 
-fn check_scan_file(file: File) -> Result<Vec<Finding>, String> {
-    let calls = calls::read(&mut BufReader::new(file)).map_err(|error| error.to_string())?;
-    Ok(scans::check(&calls).iter().map(|violation| finding(SCAN, violation, |_| None)).collect())
-}
-
 /// Rechecks the histories of a campaign. Returns false if there is a violation.
 pub fn replay(dir: &Path) -> Result<bool, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
@@ -319,15 +312,11 @@ pub fn replay(dir: &Path) -> Result<bool, String> {
     folders.sort();
     let (mut checked, mut wrong) = (0, 0);
     for folder in folders {
-        let workloads = with_transactions(Instant::now());
-        for name in workloads.iter().map(|workload| workload.name()).chain([SCAN]) {
-            let path = folder.join(name).with_extension("jsonl");
+        for workload in with_transactions(Instant::now()) {
+            let path = folder.join(workload.name()).with_extension("jsonl");
             let Ok(file) = File::open(&path) else { continue };
             checked += 1;
-            let found = match workloads.iter().find(|workload| workload.name() == name) {
-                Some(workload) => workload.check_file(file),
-                None => check_scan_file(file),
-            };
+            let found = workload.check_file(file);
             let found =
                 found.map_err(|why| format!("{}: invalid history: {why}", path.display()))?;
             println!("{}: {} found", path.display(), found.len());

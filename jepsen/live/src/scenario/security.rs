@@ -17,7 +17,7 @@ use std::path::PathBuf;
 
 use crate::cluster::operator::Operator;
 use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
-use crate::testbed::{Testbed, binary, in_directory};
+use crate::testbed::{Testbed, in_directory};
 use extras::{Extras, Stage, phase};
 use forgetting::Removed;
 
@@ -45,9 +45,6 @@ pub struct Options {
     /// Run only this phase; repeatable
     #[arg(long, value_name = "PHASE", value_delimiter = ',')]
     pub only: Vec<Part>,
-    /// Binary of an earlier release, from which the migration starts (default: --program)
-    #[arg(long, value_name = "FILE")]
-    pub from: Option<PathBuf>,
     /// Number of TLS clients during the rolling restart (default: 1,000; with --quick 50)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: Option<u32>,
@@ -73,23 +70,19 @@ impl Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    if opts.from.is_some() && !opts.runs(Part::Migration) {
-        return Err("only the migration uses --from: add --only migration".to_owned());
-    }
-    let from = binary(opts.from.clone().or(opts.program.clone()))?;
     in_directory("security", opts.program.clone(), opts.dir.as_deref(), async |operator| {
-        measure(opts, operator, from).await
+        measure(opts, operator).await
     })
 }
 
-async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bool, String> {
+async fn measure(opts: &Options, operator: Operator) -> Result<bool, String> {
     println!("files in {}", operator.root.display());
     // A JWT with a new key waits some seconds for its fetch, within this deadline.
     let shape = LoadShape { seed: opts.seed, ..LoadShape::LIGHT };
     let LoadShape { keys, rate, deadline, .. } = shape;
     println!("{rate} requests/s on {keys} keys, deadline {deadline:?}");
-    let stage = if opts.runs(Part::Migration) { Stage::Old } else { Stage::Secure };
-    let mut testbed = extras::start(operator, from, stage).await?;
+    let stage = if opts.runs(Part::Migration) { Stage::Plain } else { Stage::Secure };
+    let mut testbed = extras::start(operator, stage).await?;
     let clients = match stage {
         Stage::Secure => testbed.secure_clients()?,
         _ => testbed.plain_clients()?,

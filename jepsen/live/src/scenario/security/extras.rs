@@ -41,9 +41,7 @@ const USAGE_POLL: Duration = Duration::from_millis(250);
 /// How a node runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Stage {
-    /// The earlier release.
-    Old,
-    /// This release without credentials.
+    /// Without credentials.
     Plain,
     /// With credentials and `--insecure`.
     Insecure,
@@ -57,7 +55,6 @@ pub(super) type Clients = Vec<(&'static str, Client)>;
 /// What the parts need besides the cluster and its operator.
 pub(super) struct Extras {
     pub(super) issuer: Issuer,
-    old_program: PathBuf,
     /// Number of probes so far. Each writes a key of its own.
     probes: u32,
 }
@@ -88,12 +85,11 @@ fn node_file(dir: &Path, at: usize) -> PathBuf {
 }
 
 fn flags(dir: &Path, at: usize, stage: Stage) -> Vec<String> {
-    let mut flags = Vec::new();
-    if stage != Stage::Old {
-        let audit = dir.join(format!("n{}.audit", at + 1));
-        flags.push(format!("--set=observability.audit={}", audit.display()));
-        flags.push(format!("--set=storage.forget_after={}s", FORGET_AFTER.as_secs()));
-    }
+    let audit = dir.join(format!("n{}.audit", at + 1));
+    let mut flags = vec![
+        format!("--set=observability.audit={}", audit.display()),
+        format!("--set=storage.forget_after={}s", FORGET_AFTER.as_secs()),
+    ];
     if matches!(stage, Stage::Insecure | Stage::Secure) {
         flags.push(format!("--credentials={}", node_file(dir, at).display()));
     }
@@ -105,11 +101,7 @@ fn flags(dir: &Path, at: usize, stage: Stage) -> Vec<String> {
 
 /// Creates the nodes' certificate, and a cluster at `stage`. A secure one gets the load's
 /// credentials and grants.
-pub(super) async fn start(
-    mut operator: Operator,
-    old_program: PathBuf,
-    stage: Stage,
-) -> Result<Testbed<Extras>, String> {
+pub(super) async fn start(mut operator: Operator, stage: Stage) -> Result<Testbed<Extras>, String> {
     let dir = operator.root.clone();
     operator.enter_folder("certs")?;
     operator.timeout = Some(COMMAND_TIMEOUT);
@@ -118,14 +110,13 @@ pub(super) async fn start(
     (0..NODES).try_for_each(|at| replace(&node_file(&dir, at), &node_pem))?;
     operator.credentials = (stage == Stage::Secure).then(|| node_file(&dir, 0));
     let setup = Setup {
-        program: (stage == Stage::Old).then(|| old_program.clone()),
         nodes: NODES,
         shards: SHARDS,
         settings: vec!["observability.log_filter=info".to_owned()],
         flags: (0..NODES).map(|at| flags(&dir, at, stage)).collect(),
         ..Setup::default()
     };
-    let extras = Extras { issuer: Issuer::start().await?, old_program, probes: 0 };
+    let extras = Extras { issuer: Issuer::start().await?, probes: 0 };
     let testbed = Testbed::start(operator, setup, extras).await?;
     if stage == Stage::Secure {
         testbed.create_load_credentials().await?;
@@ -143,10 +134,7 @@ impl Testbed<Extras> {
         nodes: impl IntoIterator<Item = usize>,
         stage: Stage,
     ) -> Result<(), String> {
-        let program = match stage {
-            Stage::Old => self.extras.old_program.clone(),
-            _ => self.operator.program.clone(),
-        };
+        let program = self.operator.program.clone();
         for at in nodes {
             let flags = flags(&self.operator.root, at, stage);
             self.restart_as(at, &program, flags).await?;

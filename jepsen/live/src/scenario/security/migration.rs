@@ -1,4 +1,4 @@
-//! Migrates a plain cluster to enforced grants in five steps, and undoes each of them.
+//! Migrates a plain cluster to enforced grants in four steps, and undoes each of them.
 
 use coracle_client::ErrorKind;
 
@@ -6,25 +6,23 @@ use super::extras::{Extras, NODES, PRINCIPALS, Stage, has_active, phase};
 use crate::testbed::Testbed;
 use crate::testbed::checked_load::CheckedLoad;
 
-/// Takes a cluster of the earlier release to enforced grants.
+/// Takes a plain cluster to enforced grants.
 pub(super) async fn forward(
     testbed: &mut Testbed<Extras>,
     load: &CheckedLoad,
 ) -> Result<(), String> {
-    phase(load, "1 new program", testbed.roll(0..NODES, Stage::Plain)).await?;
-    phase(load, "2 nodes' credentials", testbed.roll(0..NODES, Stage::Insecure)).await?;
-    phase(load, "3 clients' credentials", secure_clients(testbed, load)).await?;
-    phase(load, "4 TLS only", refuse_plain_text(testbed)).await?;
-    phase(load, "5 enforced", enforce(testbed)).await
+    phase(load, "1 nodes' credentials", testbed.roll(0..NODES, Stage::Insecure)).await?;
+    phase(load, "2 clients' credentials", secure_clients(testbed, load)).await?;
+    phase(load, "3 TLS only", refuse_plain_text(testbed)).await?;
+    phase(load, "4 enforced", enforce(testbed)).await
 }
 
 /// Undoes [`forward`]. Tokens and the issuer stay in the policy.
 pub(super) async fn back(testbed: &mut Testbed<Extras>, load: &CheckedLoad) -> Result<(), String> {
-    phase(load, "undo 5: open", open(testbed)).await?;
-    phase(load, "undo 4: insecure", testbed.roll(0..NODES, Stage::Insecure)).await?;
-    phase(load, "undo 3: plain clients", plain_clients(testbed, load)).await?;
-    phase(load, "undo 2: plain nodes", testbed.roll(0..NODES, Stage::Plain)).await?;
-    phase(load, "undo 1: old program", testbed.roll(0..NODES, Stage::Old)).await
+    phase(load, "undo 4: open", open(testbed)).await?;
+    phase(load, "undo 3: insecure", testbed.roll(0..NODES, Stage::Insecure)).await?;
+    phase(load, "undo 2: plain clients", plain_clients(testbed, load)).await?;
+    phase(load, "undo 1: plain nodes", testbed.roll(0..NODES, Stage::Plain)).await
 }
 
 async fn secure_clients(testbed: &mut Testbed<Extras>, load: &CheckedLoad) -> Result<(), String> {
