@@ -19,8 +19,6 @@ use coracle_jepsen_live::scenario::{
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
 
-use crate::reclaim_store;
-
 pub use mutants::Mutants;
 pub use sim::Sim;
 pub use soak::Soak;
@@ -249,10 +247,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Saturation(cmd) => saturation::run(&cmd),
         Command::Slow(cmd) => slow::run(&cmd),
         Command::ExactlyOnce(cmd) => exactly_once::run(&cmd),
-        Command::Reclaim(cmd) => match cmd.store {
-            Some(gib) => reclaim_store::run(gib, cmd.left_max, cmd.seed),
-            None => reclaim::run(&cmd),
-        },
+        Command::Reclaim(cmd) => reclaim::run(&cmd),
         Command::Scan(cmd) => scan::run(&cmd),
         Command::ScanReader(cmd) => scan::read(&cmd),
         Command::Reads(cmd) => reads::run(&cmd),

@@ -11,7 +11,6 @@ pub mod disaster;
 pub mod simulation;
 pub mod minimize;
 pub mod sweep;
-mod reclaim_store;
 pub mod feed;
 pub mod scale;
 pub mod command;

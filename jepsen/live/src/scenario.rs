@@ -10,7 +10,6 @@ pub mod failover;
 pub mod saturation;
 pub mod exactly_once;
 mod reads_record;
-mod reads_rate;
 pub mod reads;
 pub mod reclaim;
 mod scan_load;

@@ -27,5 +27,5 @@ fn isolated_leader_fails_over() {
 
 #[test]
 fn followers_serve_every_consistency_level() {
-    assert_passes(reads::run, "--checks 0 --bounded 0 --rounds 0");
+    assert_passes(reads::run, "--checks 0 --bounded 0");
 }

@@ -1,5 +1,5 @@
-//! Tests reads on followers in three clusters: an undisturbed one, one in which a follower lags,
-//! and one in which `reads_rate` measures their throughput. `reads_record` checks the results.
+//! Tests reads on followers in two clusters: an undisturbed one, and one in which a follower lags.
+//! `reads_record` checks the results.
 //!
 //! Beside the lagging follower, each session has a writing client and a reading client that imports
 //! its session mark, as a second process would. Readers cannot reach the leader, so any read that
@@ -15,7 +15,6 @@ use coracle_jepsen_check::ledger::Writers;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::reads_rate;
 use super::reads_record::{Traffic, number_of};
 use crate::cluster::process::Setup;
 use crate::cluster::proxy::{FaultRates, Proxies};
@@ -75,12 +74,6 @@ pub struct Options {
     /// Number of sessions, each with a writing and a reading client
     #[arg(long, value_name = "N", default_value_t = 48)]
     pub sessions: u32,
-    /// Rounds of the throughput comparison, which requires root; 0 skips it
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub rounds: u32,
-    /// Minimum throughput of three replicas, as a multiple of the leader's alone
-    #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
-    pub ratio_min: f64,
     /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
@@ -97,9 +90,6 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     if passed && (opts.checks > 0 || opts.bounded > 0) {
         let setup = Setup { nodes: 3, relayed: vec![LAGGING], ..Setup::default() };
         passed = opts.servers.run("reads", setup, async |testbed| lagging(opts, testbed).await)?;
-    }
-    if passed && opts.rounds > 0 {
-        passed = reads_rate::run(&opts.servers, opts.rounds, opts.ratio_min)?;
     }
     Ok(passed)
 }

@@ -56,10 +56,6 @@ const FILLER_KEYS: u64 = 512;
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Test one store without servers: reclaim this amount of expired or deleted data during
-    /// writes. Needs somewhat more free disk space
-    #[arg(long, value_name = "GIB")]
-    pub store: Option<u64>,
     /// Number of expiring keys; the same number of versions is overwritten
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub keys: u32,

@@ -53,7 +53,7 @@ pub(super) const PARTS: &[Part] = &[
         "fresh-ids",
         "exactly-once --fresh-ids --increments 10000 --changes 2 --drops 100 --duplicates 100 --runs 1",
     ),
-    real("reads", "reads --checks 5000 --bounded 1000 --rounds 0"),
+    real("reads", "reads --checks 5000 --bounded 1000"),
     real("scan", "scan --keys 100000 --kills 1 --pause 5"),
     real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
     real("grow", "grow --mib 512"),
