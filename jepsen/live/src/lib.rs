@@ -8,4 +8,3 @@ pub mod testbed;
 pub mod case;
 pub mod chaos;
 pub mod scenario;
-pub mod chart;

@@ -9,7 +9,6 @@ mod trend;
 mod samples;
 
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::subscription::Message;
@@ -77,9 +76,6 @@ pub struct Options {
     /// Run one short round for each fault, and check only the answers
     #[arg(long, conflicts_with = "minutes")]
     pub quick: bool,
-    /// Draw the samples into this SVG file after every round
-    #[arg(long, value_name = "FILE")]
-    pub chart: Option<PathBuf>,
     #[command(flatten)]
     shared: super::Options,
 }
@@ -90,7 +86,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     let super::Options { seed, dir, program } = &opts.shared;
     in_directory("endure", program.clone(), dir.as_deref(), async |operator| {
         println!("seed {seed}, samples.csv and other files in {}", operator.root.display());
-        let mut samples = Samples::create(&operator.root, opts.chart.clone())?;
+        let mut samples = Samples::create(&operator.root)?;
         let mut testbed = start(operator, *seed).await?;
         let steps = all_rounds(&mut testbed, &mut samples, opts).await;
         let judged = samples.judge(&mut testbed);

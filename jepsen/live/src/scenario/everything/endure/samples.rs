@@ -1,14 +1,13 @@
-//! Reduces the readings of each round to one sample per series, and writes, draws and judges them.
+//! Reduces the readings of each round to one sample per series, and writes and judges them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::super::extras::{Extras, NODES, REQUEST_TIMEOUT};
 use super::trend::{self, SAMPLES_MIN, Trend};
-use crate::chart::{self, LineChart, short};
 use crate::testbed::disk_usage::bytes_under;
 use crate::testbed::{Quantiles, Testbed, memory, until};
 
@@ -38,15 +37,14 @@ pub(super) struct Samples {
     readings: Series,
     samples: Series,
     file: File,
-    chart: Option<PathBuf>,
 }
 
 impl Samples {
     /// Creates `samples.csv` in `dir`.
-    pub(super) fn create(dir: &Path, chart: Option<PathBuf>) -> Result<Samples, String> {
+    pub(super) fn create(dir: &Path) -> Result<Samples, String> {
         let mut file = File::create(dir.join("samples.csv")).map_err(unwritten)?;
         writeln!(file, "round,measure,source,value").map_err(unwritten)?;
-        Ok(Samples { readings: Series::new(), samples: Series::new(), file, chart })
+        Ok(Samples { readings: Series::new(), samples: Series::new(), file })
     }
 
     /// Reads what the nodes and the backup use.
@@ -79,7 +77,7 @@ impl Samples {
         self.add(FASTEST, "scan", scan.as_secs_f64() * 1e3);
     }
 
-    /// Writes the round's samples and the chart, and returns the samples as a line.
+    /// Writes the round's samples, and returns them as a line.
     pub(super) fn end_round(&mut self, latency: Quantiles) -> Result<String, String> {
         self.add("latency", "p50", latency.p50.as_secs_f64() * 1e3);
         self.add("latency", "p99", latency.p99.as_secs_f64() * 1e3);
@@ -93,12 +91,10 @@ impl Samples {
             let round = series.len();
             writeln!(self.file, "{round},{measure},{source},{sample:.3}").map_err(unwritten)?;
         }
-        if let Some(path) = &self.chart {
-            fs::write(path, self.svg()).map_err(|error| format!("{}: {error}", path.display()))?;
-        }
         let parts = MEASURES.map(|(measure, unit, ..)| {
-            let last = self.of(measure).filter_map(|(_, series)| series.last().copied());
-            format!("{measure} {} {unit}", last.map(short).collect::<Vec<_>>().join("/"))
+            let last = self.of(measure).filter_map(|(_, series)| series.last());
+            let last: Vec<String> = last.map(|sample| format!("{sample:.1}")).collect();
+            format!("{measure} {} {unit}", last.join("/"))
         });
         Ok(parts.join(", "))
     }
@@ -132,21 +128,6 @@ impl Samples {
     fn of(&self, measure: &'static str) -> impl Iterator<Item = (&String, &Vec<f64>)> {
         let all = self.samples.iter().filter(move |(key, _)| key.0 == measure);
         all.map(|(key, series)| (&key.1, series))
-    }
-
-    fn svg(&self) -> String {
-        chart::over_time(&MEASURES.map(|(measure, unit, ..)| {
-            let lines = self.of(measure).map(|(source, series)| {
-                (source.clone(), (1_u32..).map(f64::from).zip(series.iter().copied()).collect())
-            });
-            LineChart {
-                title: measure.to_owned(),
-                x_label: "minutes".to_owned(),
-                y_label: unit.to_owned(),
-                is_log: measure == "latency",
-                lines: lines.collect(),
-            }
-        }))
     }
 }
 
