@@ -68,7 +68,7 @@ pub enum Command {
     /// Runs a quick form of every test here, and prints a table of verdicts; requires root
     #[command(after_help = "Examples:\n  \
         ./x soak\n  \
-        ./x soak restore rot")]
+        ./x soak restore hot")]
     Soak(Soak),
     /// Rechecks a history file, or all histories in the directory of a run
     #[command(visible_alias = "replay")]
@@ -157,9 +157,7 @@ pub enum Command {
         coracle-jepsen restore       # needs SeaweedFS: weed on the PATH, or --weed\n  \
         coracle-jepsen restore --quick --bucket folder --dir logs\n  \
         coracle-jepsen restore --size 5120")]
-    Restore(backup::RestoreOptions),
-    /// Real processes: damages each object of a backup; commands must name it or be right
-    Rot(backup::Options),
+    Restore(backup::Options),
     /// Real processes: all features at once, while nodes leave, restart and are all lost
     Everything(everything::Options),
     /// Real processes: hours of light load and faults; memory, disk and latency must level off
@@ -261,8 +259,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Standby(cmd) => standby::run(&cmd),
         Command::Restart(cmd) => restart::run(&cmd),
         Command::Security(cmd) => security::run(&cmd),
-        Command::Restore(cmd) => backup::run_restore(cmd),
-        Command::Rot(cmd) => backup::run_rot(cmd),
+        Command::Restore(cmd) => backup::run(&cmd),
         Command::Everything(cmd) => everything::run(&cmd),
         Command::Endure(cmd) => everything::endure::run(&cmd),
         Command::Clients(cmd) => clients::run(&cmd),

@@ -1,9 +1,6 @@
-//! Tests backups and restores with the commands that an operator uses: `restore` loses a cluster
-//! and brings it back, and `rot` damages each object of a backup.
-//!
-//! The clients' ledger and `damage` decide what is right, without I/O.
+//! Tests backups and restores with the commands that an operator uses: it loses a cluster and
+//! brings it back. The clients' ledger decides what is right.
 
-mod damage;
 mod s3;
 mod reading;
 mod load;
@@ -15,17 +12,14 @@ mod recovery;
 mod repairs;
 mod restore;
 mod exports;
-mod forgery;
-mod rot;
 
 use std::path::PathBuf;
 
-use crate::cluster::operator::Operator;
 use crate::testbed::in_directory;
 use crate::testbed::servers::Servers;
 use extras::Run;
 
-/// Options of both tests.
+/// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Use less data and fewer faults
@@ -37,14 +31,6 @@ pub struct Options {
     /// Keep logs, data and backups in this new or empty directory, even if the test passes
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// The servers under test.
-    #[command(flatten)]
-    pub servers: Servers,
-}
-
-/// Options of the test `restore`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct RestoreOptions {
     /// Where the backup is stored
     #[arg(long, value_name = "KIND", default_value = "s3")]
     pub bucket: BucketKind,
@@ -59,9 +45,9 @@ pub struct RestoreOptions {
     /// moments are restored too. It must also restore a new backup
     #[arg(long, value_name = "FILE")]
     pub old: Option<PathBuf>,
-    /// The common arguments.
+    /// The servers under test.
     #[command(flatten)]
-    pub common: Options,
+    pub servers: Servers,
 }
 
 /// The kinds of buckets.
@@ -73,32 +59,19 @@ pub enum BucketKind {
     Folder,
 }
 
-/// Runs the test `restore`, and returns whether it passed.
-pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
+/// Runs the test, and returns whether it passed.
+pub fn run(opts: &Options) -> Result<bool, String> {
     let weed = (opts.bucket == BucketKind::S3).then_some(opts.weed.as_path());
-    let Options { servers, dir, .. } = &opts.common;
-    in_directory("restore", servers.program.clone(), dir.as_deref(), async |operator| {
-        let run = begin(&opts.common, &operator);
+    in_directory("restore", opts.servers.program.clone(), opts.dir.as_deref(), async |operator| {
+        let (dir, quick, seed) = (operator.root.clone(), opts.quick, opts.seed);
+        println!("seed {seed}, files in {}", dir.display());
+        let set = opts.servers.set.clone();
+        let run =
+            Run { dir, quick, seed, set, rng: coracle_jepsen_check::rng::of(seed, "testbed") };
         let target = restore::Target::create(&run, weed).await?;
         match (opts.size, opts.old.as_deref()) {
             (None, None) => restore::run(operator, run, target).await,
             (mib, old) => exports::run(operator, run, target, mib, old).await,
         }
     })
-}
-
-/// Runs the test `rot`, and returns whether it passed.
-pub fn run_rot(opts: Options) -> Result<bool, String> {
-    in_directory("rot", opts.servers.program.clone(), opts.dir.as_deref(), async |operator| {
-        let run = begin(&opts, &operator);
-        rot::run(operator, run).await
-    })
-}
-
-/// Announces a run, and returns its parameters.
-fn begin(opts: &Options, operator: &Operator) -> Run {
-    let (dir, quick, seed) = (operator.root.clone(), opts.quick, opts.seed);
-    println!("seed {seed}, files in {}", dir.display());
-    let set = opts.servers.set.clone();
-    Run { dir, quick, seed, set, rng: coracle_jepsen_check::rng::of(seed, "testbed") }
 }

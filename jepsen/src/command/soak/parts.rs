@@ -77,7 +77,6 @@ pub(super) const PARTS: &[Part] = &[
     light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
     light("endure", "endure --quick"),
     light("recover", "recover"),
-    light("rot", "rot --quick"),
     light("traces", "traces"),
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),

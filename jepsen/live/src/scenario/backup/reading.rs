@@ -1,7 +1,6 @@
-//! Reads whole keyspaces from a base or an export.
+//! Reads whole keyspaces from a base.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use coracle_backup::base::Base;
 use coracle_backup::{BucketUrl, Buckets, Error, Keys, RealBuckets, catalog};
@@ -46,18 +45,4 @@ pub(super) async fn records(base: &Base) -> Result<BTreeMap<String, Contents>, S
         }
     }
     Ok(keyspaces)
-}
-
-/// Reads an export in TSV whose keys and values need no escapes. It has no versions. Returns `None`
-/// if it cannot be read, a line is no record, or a key occurs twice.
-pub(super) fn export(path: &Path) -> Option<Contents> {
-    let mut contents = Contents::new();
-    for line in std::fs::read_to_string(path).ok()?.lines() {
-        let (key, value) = line.split_once('\t')?;
-        let stored = Stored { value: value.to_owned().into(), version: 0, expires_at_ms: None };
-        if contents.insert(key.to_owned(), stored).is_some() {
-            return None;
-        }
-    }
-    Some(contents)
 }
