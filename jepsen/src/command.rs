@@ -173,7 +173,7 @@ pub enum Command {
     Regions(regions::Options),
     /// Real processes: span trees from each language reach a collector, through a failover
     Traces(traces::Options),
-    /// The change feed: a reader that stops, and near caches while nodes fail
+    /// The change feed: a reader that stops
     #[command(subcommand)]
     Feed(crate::feed::Test),
     /// Real processes: the previous release can come back until `upgrade finalize`, and not after

@@ -29,7 +29,6 @@ pub mod security;
 pub mod backup;
 pub mod clients;
 pub mod transactions;
-pub mod near_cache;
 pub mod upgrade;
 pub mod regions;
 pub mod traces;

@@ -14,7 +14,7 @@ use crate::checker::caches::{self, CacheOp};
 use crate::history::calls::{Call, CallEnd, Calls};
 
 /// The bound of every read: the lowest allowed.
-pub const BOUND: Duration = Duration::from_secs(1);
+const BOUND: Duration = Duration::from_secs(1);
 /// Number of keys.
 const KEYS: u64 = 12;
 /// Capacity of a near cache; enough for all keys.
@@ -63,7 +63,7 @@ impl Workload for Cached {
 }
 
 /// Puts or deletes a key, and records the call.
-pub async fn write(
+async fn write(
     keyspace: &Keyspace,
     calls: &Calls<CacheOp>,
     client: u32,
@@ -83,7 +83,7 @@ pub async fn write(
 }
 
 /// Reads a key through the near cache, without recording the call.
-pub async fn get(keyspace: &Keyspace, key: u64) -> Result<CacheOp, Error> {
+async fn get(keyspace: &Keyspace, key: u64) -> Result<CacheOp, Error> {
     let entry = keyspace.get(key.to_string()).cached(BOUND).await?;
     let version = entry.map(|entry| entry.version.0);
     Ok(CacheOp::Read { key, bound_ms: BOUND.as_millis() as u64, version })

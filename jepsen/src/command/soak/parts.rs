@@ -69,7 +69,6 @@ pub(super) const PARTS: &[Part] = &[
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
-    real("near-cache", "feed near-cache --faults 2"),
     real("regions", "regions --quick --old OLD --dir DIR"),
     real("rings", "regions --rings --round-trip-ms 150 --quick --old OLD --dir DIR"),
     real("upgrade", "upgrade --old OLD"),
