@@ -93,8 +93,6 @@ pub enum Command {
     Run(chaos::Options),
     /// Real processes: full, filling and undersized disks; requires root
     Disk(CaseOptions),
-    /// Real processes: clocks that start wrong or jump, and are corrected; requires root
-    Clocks(CaseOptions),
     /// Real processes: restored, cloned and moved data directories; requires root
     Copies(CaseOptions),
     /// Real processes: each fault is diagnosed, alerted and mended; requires root
@@ -235,7 +233,6 @@ pub fn run(args: Args) -> ExitCode {
             .and_then(|scratch| agreement::run(count, scratch)),
         Command::Run(cmd) => chaos::run(cmd),
         Command::Disk(cmd) => chaos::run_cases(Suite::Disk, cmd),
-        Command::Clocks(cmd) => chaos::run_cases(Suite::Clocks, cmd),
         Command::Copies(cmd) => chaos::run_cases(Suite::Copies, cmd),
         Command::Doctor(cmd) => doctor::run(&cmd),
         Command::Table(cmd) => chaos::table(&cmd.dir, cmd.out.as_deref()),

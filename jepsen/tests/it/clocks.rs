@@ -178,6 +178,23 @@ fn full_restart_checks_clocks_before_timestamping() {
 }
 
 #[test]
+fn joining_wrong_clock_does_not_advance_cluster_time() {
+    seeded_runtime(7).block_on(async {
+        let mut cluster = SimCluster::new(Settings::healthy(3, 8), 7, Trace::begin(Detail::Silent));
+        cluster.bootstrap().await.expect("a cluster");
+        let at = cluster.add_machine();
+        cluster.set(at, "cluster.join", cluster.peer_address(0));
+        cluster.clock(at).jump(7 * DAY_MS);
+        cluster.boot(at).await.expect("a start");
+        sleep(15 * SECOND).await;
+        assert_writable(&cluster).await;
+        cluster.clock(at).correct();
+        until("the node has joined", || cluster.node(at).and_then(|it| it.host()).is_some()).await;
+        assert!(ahead_ms(&cluster, 0) < 1_000, "no group clock ran ahead");
+    });
+}
+
+#[test]
 fn of_two_nodes_the_one_that_jumps_is_the_wrong_one() {
     run(2, async |cluster| {
         cluster.bootstrap().await.expect("a cluster");

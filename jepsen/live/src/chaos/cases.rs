@@ -1,13 +1,12 @@
-//! Tests persistent node problems in the commands `disk`, `clocks` and `copies`: a full disk, a
-//! wrong clock, a copied data directory. Each case has its own cluster and checked load.
+//! Tests persistent node problems in the commands `disk` and `copies`: a full disk, and a copied
+//! data directory. Each case has its own cluster and checked load.
 //!
-//! All suites need root. `disk` and one case of `copies` also need loop devices, and `clocks` needs
-//! libfaketime. A failed case keeps its logs and histories, and prints their directory.
+//! Both suites need root. `disk` and one case of `copies` also need loop devices. A failed case
+//! keeps its logs and histories, and prints their directory.
 
 mod status;
 mod supervised;
 mod disk;
-mod clocks;
 mod copies;
 
 use std::path::Path;
@@ -24,8 +23,6 @@ use crate::testbed::servers::Servers;
 pub enum Suite {
     /// Full disks.
     Disk,
-    /// Wrong clocks.
-    Clocks,
     /// Copied data directories.
     Copies,
 }
@@ -52,10 +49,9 @@ pub struct CaseOptions {
 
 /// Runs the cases and returns whether all passed.
 pub fn run_cases(suite: Suite, opts: CaseOptions) -> Result<bool, String> {
-    let (all, needed) = match suite {
-        Suite::Disk => (disk::CASES, tools::DISKS),
-        Suite::Clocks => (clocks::CASES, tools::CLOCKS),
-        Suite::Copies => (copies::CASES, tools::DISKS),
+    let all = match suite {
+        Suite::Disk => disk::CASES,
+        Suite::Copies => copies::CASES,
     };
     let selected = case::select(&Vec::from_iter(all), &opts.selection.only, opts.quick)?;
     if opts.selection.list {
@@ -69,6 +65,6 @@ pub fn run_cases(suite: Suite, opts: CaseOptions) -> Result<bool, String> {
             steps.perform(Operator::new(&program, dir), opts.seed, &opts.servers.set).await
         });
     }
-    tools::prepare(&[tools::NAMESPACES, needed])?;
+    tools::prepare(&[tools::NAMESPACES, tools::DISKS])?;
     case::run_all(&selected, 1, &[])
 }

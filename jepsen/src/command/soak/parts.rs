@@ -36,7 +36,6 @@ const fn control(mut part: Part) -> Part {
 pub(super) const PARTS: &[Part] = &[
     real("run", "run --times 1 --dir DIR"),
     real("disk", "disk --quick"),
-    real("clocks", "clocks --quick"),
     real("copies", "copies --quick"),
     real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
     real(

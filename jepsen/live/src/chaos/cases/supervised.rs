@@ -67,8 +67,6 @@ pub(super) struct Layout {
     pub(super) nodes: usize,
     /// Size of each node's disk; `None` for plain directories.
     pub(super) disk_bytes: Option<u64>,
-    /// Clock offset of each node in seconds; empty to use the machine's clock.
-    pub(super) clocks_s: &'static [i64],
     /// Extra server settings, as `key=value`.
     pub(super) settings: &'static [&'static str],
     pub(super) is_encrypted: bool,
@@ -122,15 +120,9 @@ impl From<String> for CaseError {
 }
 
 impl Layout {
-    /// Three nodes under load, with plain directories and the machine's clock.
-    pub(super) const PLAIN: Layout = Layout {
-        nodes: 3,
-        disk_bytes: None,
-        clocks_s: &[],
-        settings: &[],
-        is_encrypted: false,
-        is_loaded: true,
-    };
+    /// Three nodes under load, with plain directories.
+    pub(super) const PLAIN: Layout =
+        Layout { nodes: 3, disk_bytes: None, settings: &[], is_encrypted: false, is_loaded: true };
 }
 
 impl Steps {
@@ -142,10 +134,8 @@ impl Steps {
         set: &[String],
     ) -> Result<Report, String> {
         let (mut machines, mut report) = (Machines::new(&operator), Report::default());
-        for at in 0..self.layout.nodes {
-            let (disk_bytes, clock_s) =
-                (self.layout.disk_bytes, self.layout.clocks_s.get(at).copied());
-            machines.add(Hardware { disk_bytes, clock_s, ..Hardware::default() })?;
+        for _ in 0..self.layout.nodes {
+            machines.add(Hardware { disk_bytes: self.layout.disk_bytes, ..Hardware::default() })?;
         }
         let mut setup = setup(self.layout.settings, set);
         if self.layout.is_encrypted {
