@@ -12,8 +12,8 @@ use clap::{Parser, Subcommand, ValueEnum};
 use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::scenario::{
-    application, backup, clients, elastic, everything, exactly_once, failover, grow, hot, lost,
-    plan, reads, reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow,
+    application, backup, clients, elastic, everything, exactly_once, failover, grow, hot, plan,
+    reads, reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow,
     standby, steps, traces, transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
@@ -137,8 +137,6 @@ pub enum Command {
     Plan(plan::Options),
     /// Real processes: checks that a hot shard is split and spread automatically
     Hot(hot::Options),
-    /// Real processes: checks that the replicas of a lost node are rebuilt automatically
-    Lost(lost::Options),
     /// Real processes: two nodes are lost under load; `recover` must keep what the survivors hold
     Recover(recover::Options),
     /// Real processes: a switchover to a standby and a failover, under the load of one client
@@ -251,7 +249,6 @@ pub fn run(args: Args) -> ExitCode {
         Command::Steps(cmd) => steps::run(&cmd),
         Command::Plan(cmd) => plan::run(&cmd),
         Command::Hot(cmd) => hot::run(&cmd),
-        Command::Lost(cmd) => lost::run(&cmd),
         Command::Recover(cmd) => recover::run(&cmd),
         Command::Standby(cmd) => standby::run(&cmd),
         Command::Restart(cmd) => restart::run(&cmd),

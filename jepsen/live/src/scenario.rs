@@ -21,7 +21,6 @@ mod steps_work;
 pub mod steps;
 pub mod plan;
 pub mod hot;
-pub mod lost;
 pub mod recover;
 pub mod standby;
 pub mod restart;

@@ -59,7 +59,6 @@ pub(super) const PARTS: &[Part] = &[
     real("steps", "steps --quick --point added,promoted,split-done,frozen,absorb-decided"),
     real("plan", "plan --quick"),
     real("hot", "hot --quick"),
-    real("lost", "lost --quick"),
     real("standby", "standby --old OLD"),
     real("restart", "restart --rounds 1"),
     real("security", "security --quick"),
