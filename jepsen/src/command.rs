@@ -141,7 +141,7 @@ pub enum Command {
     Recover(recover::Options),
     /// Real processes: a switchover to a standby and a failover, under the load of one client
     Standby(standby::Options),
-    /// Real processes: rolling restarts at new addresses, behind a late load balancer
+    /// Real processes: rolling restarts at new addresses
     Restart(restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
     #[command(after_help = "Examples:\n  \

@@ -3,41 +3,13 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use crate::cluster::balancer::Backend;
 use crate::cluster::process::{Cluster, NodeEnv, Setup};
-use crate::testbed;
 
 /// Number of nodes.
 pub(super) const NODES: usize = 3;
-/// Timeout of every wait, sized for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A process that is killed on drop.
-pub(super) struct Child(pub(super) std::process::Child);
-
-impl Child {
-    /// Waits for a successful exit.
-    pub(super) async fn wait(&mut self, what: &str) -> Result<(), String> {
-        until(what, || !matches!(self.0.try_wait(), Ok(None))).await?;
-        match self.0.wait() {
-            Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(format!("{what}: {status}")),
-            Err(error) => Err(format!("{what}: {error}")),
-        }
-    }
-}
-
-impl Drop for Child {
-    fn drop(&mut self) {
-        // Both fail only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// The servers' current addresses.
 pub(super) struct Pods {
@@ -54,12 +26,12 @@ impl Pods {
     }
 
     /// Returns the setup of nodes that form a cluster by themselves, with their files in `dir`.
-    pub(super) fn setup(&self, dir: &Path, stop_delay: &str) -> Setup {
+    pub(super) fn setup(&self, dir: &Path) -> Setup {
         let mut setup = Setup {
             nodes: NODES,
             settings: vec![
                 format!("cluster.bootstrap_expect={NODES}"),
-                format!("node.stop_delay={stop_delay}"),
+                "node.stop_delay=3s".to_owned(),
                 // Connections must age within the test.
                 "limits.connection_age=1s".to_owned(),
                 "observability.log_filter=info,openraft=warn".to_owned(),
@@ -78,12 +50,6 @@ impl Pods {
             ]);
         }
         setup
-    }
-
-    /// Returns a pod's current addresses.
-    pub(super) fn backend(&self, pod: usize) -> Backend {
-        let of = |port: u16| SocketAddr::from((self.addresses[pod], port));
-        Backend { client: of(7400), http: of(7600) }
     }
 
     /// Stops a pod cleanly, points its name at its address of this round, and starts it there.
@@ -123,10 +89,4 @@ pub(super) fn hosts_file(dir: &Path) -> PathBuf {
 /// Returns a pod's address in a round. All have the same length as text.
 fn address(pod: usize, round: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 100 + round, 100 + pod as u8)
-}
-
-/// Polls until the condition holds.
-pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<(), String> {
-    let attempt = async || if holds() { Ok(()) } else { Err(format!("{TIMEOUT:?} have passed")) };
-    testbed::until(what, TIMEOUT, attempt).await
 }
