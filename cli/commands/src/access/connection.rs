@@ -11,6 +11,7 @@ use crate::admin::client;
 use crate::args::{Addressing, Encoding, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
+use crate::quote::printable;
 
 /// A connection to the selected cluster.
 pub(super) struct Connection {

@@ -14,7 +14,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, count, date, duration};
 use crate::quote::printable;
 
-use super::connection::{self, Connection};
+use super::connection::Connection;
 use findings::Findings;
 
 /// One principal's requests, summed over all nodes since each of them started.

@@ -195,7 +195,6 @@ fn part_timeout(expected_bytes: u64, sizes: &Sizes) -> Duration {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -73,6 +73,7 @@ impl ChangeFeed for Feed {
         }
         let (log, start) = (self.log.lock(), place.arc.start);
         let next = log.iter().find(|it| it.position == start && it.version > place.after);
+        let next = next.filter(|it| it.version <= reach);
         let page = peer::ChangesResponse {
             end: if start == 0 { SPLIT } else { 0 },
             changes: next.iter().map(|change| change.encode_to_vec().into()).collect(),
