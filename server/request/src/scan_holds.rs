@@ -335,7 +335,7 @@ mod tests {
         // The marks wrap around during the test.
         let start_ms = MARK_MINUTES * MINUTE_MS - 100_000;
         let first = ScanHolds::default();
-        first.keep(SHARD, (1, at(100)), 0, 0);
+        first.keep(SHARD, (1, at(100)), 7, 300_000);
         let mut held = first.add_to(Vec::new(), SHARD, start_ms);
         for seconds in (7..400).step_by(7) {
             let (next, now_ms) = (ScanHolds::default(), start_ms + seconds * 1_000);

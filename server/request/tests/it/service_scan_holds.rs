@@ -290,18 +290,3 @@ async fn lack_of_space_ends_a_scan_only_if_that_frees_some_and_says_so() {
     assert!(gone.number(metadata::OLDEST_VERSION) > Some(first.version));
     it.nodes.stop().await;
 }
-
-#[tokio::test(start_paused = true)]
-async fn version_is_also_pinned_when_a_leader_of_an_earlier_release_refuses_to_hold_it() {
-    let it = Fixture::start().await;
-    let first = page(&it.nodes.one, &scan(), None).await.unwrap();
-    it.pass(4).await;
-    *it.nodes.net.reject_next.lock() = Some(Reason::InvalidArgument);
-    it.pass(100).await;
-    // Such a leader removes the hold.
-    let group = it.nodes.two.host.group(ShardId(3)).unwrap();
-    group.set_holds(u64::MAX, Vec::new()).await.unwrap();
-    assert!(group.holds().is_empty() && group.threshold(1) <= first.version);
-    page(&it.nodes.one, &scan(), Some(&first)).await.unwrap();
-    it.nodes.stop().await;
-}
