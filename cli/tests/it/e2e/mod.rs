@@ -11,6 +11,7 @@ mod feed_commands;
 mod bootstrap;
 mod kv_commands;
 mod fd_limit;
+mod golden_clusters;
 mod join;
 mod kill_all;
 mod lock;
