@@ -3658,7 +3658,7 @@ func (x *FixVersionResponse) GetPage() *ScanResponse {
 }
 
 // Keeps a version readable on one shard beyond the keyspace's history. If until_ms is 0, the leader
-// holds it for scans for five minutes. Otherwise it is a pin.
+// holds it for scans. Otherwise it is a pin.
 // Pins of one version merge and keep the latest expiry. For nodes only; clients get NOT_ALLOWED.
 type PinVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3672,9 +3672,9 @@ type PinVersionRequest struct {
 	// current time.
 	UntilMs uint64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
 	// With until_ms 0: the process that serves the scans. The request then replaces its last one for
-	// this keyspace. Releases before 0.6.0 neither set nor read this and the next field.
+	// this keyspace.
 	Holder uint64 `protobuf:"varint,5,opt,name=holder,proto3" json:"holder,omitempty"`
-	// How long the holder's scans need the version, instead of five minutes; 0 if they have ended.
+	// How long the holder's scans need the version; 0 if they have ended.
 	KeepMs        uint64 `protobuf:"varint,6,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

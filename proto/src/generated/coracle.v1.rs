@@ -820,7 +820,7 @@ pub struct FixVersionResponse {
     pub page: ::core::option::Option<::prost::alloc::boxed::Box<ScanResponse>>,
 }
 /// Keeps a version readable on one shard beyond the keyspace's history. If until_ms is 0, the leader
-/// holds it for scans for five minutes. Otherwise it is a pin.
+/// holds it for scans. Otherwise it is a pin.
 /// Pins of one version merge and keep the latest expiry. For nodes only; clients get NOT_ALLOWED.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinVersionRequest {
@@ -838,10 +838,10 @@ pub struct PinVersionRequest {
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
     /// With until_ms 0: the process that serves the scans. The request then replaces its last one for
-    /// this keyspace. Releases before 0.6.0 neither set nor read this and the next field.
+    /// this keyspace.
     #[prost(uint64, tag = "5")]
     pub holder: u64,
-    /// How long the holder's scans need the version, instead of five minutes; 0 if they have ended.
+    /// How long the holder's scans need the version; 0 if they have ended.
     #[prost(uint64, tag = "6")]
     pub keep_ms: u64,
 }

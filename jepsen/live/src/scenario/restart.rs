@@ -40,7 +40,7 @@ pub struct Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(options: &Options) -> Result<bool, String> {
-    let Some(dir) = &options.inside else { return run_in_namespaces(options) };
+    let Some(dir) = &options.inside else { return run_in_namespaces() };
     in_directory("restart", options.program.clone(), None, async |operator| {
         let pods = Pods::new(dir)?;
         let setup = pods.setup(&operator.root);
@@ -50,7 +50,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
     })
 }
 
-fn run_in_namespaces(options: &Options) -> Result<bool, String> {
+fn run_in_namespaces() -> Result<bool, String> {
     let failed = |error: std::io::Error| format!("prepare the test: {error}");
     let scratch = tempfile::Builder::new().prefix("coracle-restart-").tempdir().map_err(failed)?;
     let dir = scratch.path();
