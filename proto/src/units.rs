@@ -33,14 +33,21 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 
 /// Parses a duration of whole milliseconds that fit a `u64`: `250ms`, `1.5h`, `1m30s`, `7 days`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let span = match humantime::parse_duration(text) {
-        // Zero needs a unit too. Months differ in length, and `5M` may be meant as minutes.
-        _ if text == "0" || text.contains('M') || text.contains("month") => None,
+    let is_digit = |it: char| it.is_ascii_digit();
+    // Zero needs a unit too. Months differ in length, and `5M` may be meant as minutes.
+    let is_unclear = text == "0" || text.contains('M') || text.contains("month");
+    // The library would join the digits of `1 5m`, and panics on a sum of 2^64 seconds.
+    let words = || text.split_whitespace();
+    let is_broken = text.matches(is_digit).count() > 20
+        || words()
+            .zip(words().skip(1))
+            .any(|(a, b)| a.ends_with(is_digit) && b.starts_with(is_digit));
+    let span = match (!is_unclear && !is_broken).then(|| humantime::parse_duration(text)) {
         // The library holds milliseconds as nanoseconds, which end after 584 years.
-        Err(DurationError::NumberOverflow) => {
+        Some(Err(DurationError::NumberOverflow)) => {
             text.strip_suffix("ms").and_then(|ms| ms.parse().ok()).map(Duration::from_millis)
         }
-        parsed => parsed.ok(),
+        parsed => parsed.and_then(Result::ok),
     };
     span.filter(|span| Duration::from_millis(span.as_millis() as u64) == *span).ok_or_else(|| {
         format!(
@@ -179,6 +186,9 @@ mod tests {
         assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
         assert_eq!(parse_duration("18446744073709551615ms"), Ok(Duration::from_millis(u64::MAX)));
         for wrong in ["0", "1", "1m30", "5M", "1 month", "500us", "1.5ms", "18446744073709552s"] {
+            assert!(parse_duration(wrong).is_err(), "{wrong}");
+        }
+        for wrong in ["1 5m", "18446744073709551615s1000ms"] {
             assert!(parse_duration(wrong).is_err(), "{wrong}");
         }
     }

@@ -144,7 +144,7 @@ pub fn detect_layout(
     format: Option<RecordFormat>,
     table: &Table,
 ) -> Result<Layout, String> {
-    reject_unsupported(head)?;
+    reject_unsupported(head, format.is_some())?;
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
     let explicit_format = format.is_some();
     let format = match format {
@@ -240,7 +240,7 @@ fn is_sheet(table: &Table, explicit_format: bool) -> bool {
 }
 
 /// Rejects known kinds of unsupported input with a specific message.
-fn reject_unsupported(head: &[u8]) -> Result<(), String> {
+fn reject_unsupported(head: &[u8], explicit_format: bool) -> Result<(), String> {
     // Text may begin with a signature such as `BZh`.
     let is_binary = head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
     let compressed = |tool| Err(format!("it is compressed: {tool} -c FILE | coracle import -"));
@@ -263,7 +263,7 @@ fn reject_unsupported(head: &[u8]) -> Result<(), String> {
             Some("zip" | "xlsx" | "xls" | "ods") => {
                 "it is a workbook or a zip archive: save the sheet as CSV UTF-8"
             }
-            Some(kind) if head.contains(&0) => {
+            Some(kind) if head.contains(&0) && !explicit_format => {
                 return Err(format!("it is a binary file ({kind}): save its data as CSV UTF-8"));
             }
             _ if ends_lines_with_return(head) => {

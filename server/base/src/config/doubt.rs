@@ -40,7 +40,7 @@ fn list_len(value: &Value) -> Option<usize> {
 
 fn of_path(path: &str) -> Option<ValueError> {
     const QUOTES: [char; 2] = ['"', '\''];
-    const IN_FULL: &str = "write the whole path, from /";
+    const IN_FULL: &str = "write the whole path, from /, and move there what has this literal name";
     let begins_variable = |rest: &str| {
         rest.starts_with(|next: char| next.is_ascii_alphabetic() || "_{(".contains(next))
     };
