@@ -19,7 +19,7 @@ const WORKLOADS: &[(&str, &[&str])] = &[
     ("append", &["append", "append-other"]),
     ("transfer", &["transfer", "queues --prefix transfer/"]),
     ("ticket", &["ticket"]),
-    ("queue", &["queues --prefix queue/"]),
+    ("queue", &["queues --prefix queue/", "queues --prefix queue-once/"]),
     (
         "subscription",
         &[
