@@ -485,6 +485,21 @@ impl ObservedState {
         leaving.iter().filter(is_stranded).map(|leaving| leaving.replica).collect()
     }
 
+    /// Notes when the map's nodes change. A join counts as a contact, because the others report a
+    /// node that they have never heard as silent since their own start.
+    pub fn note_nodes(&mut self, map: &v1::ShardMap, now: Instant) {
+        let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).collect();
+        match &self.nodes {
+            Some((before, _)) if *before == nodes => return,
+            Some((before, _)) => {
+                let joined = nodes.iter().filter(|node| !before.contains(node));
+                self.last_contact.extend(joined.map(|node| (*node, now)));
+            }
+            None => {}
+        }
+        self.nodes = Some((nodes, now));
+    }
+
     /// Backdates each node's outage from this controller's first observation (`noticed`) to the last
     /// possible contact with any node, so that the grace period survives a change of controller.
     /// Applies only once all reachable nodes have reported. Another unreachable node may have had

@@ -18,13 +18,10 @@ impl Controller {
             }
         }
         state.no_contact.retain(|node, _| map.nodes.iter().any(|it| it.id == *node));
+        observed.note_nodes(map, Instant::now());
         state.unreachable = observed.unreachable_since(map, &state.no_contact);
         observed.unreachable.clone_from(&state.unreachable);
         observed.missed_at.extend(state.unreachable.keys().map(|node| (*node, Instant::now())));
-        let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).collect();
-        if observed.nodes.as_ref().is_none_or(|(before, _)| *before != nodes) {
-            observed.nodes = Some((nodes, Instant::now()));
-        }
         observed.prune(map);
         observed.note_dropped(map);
         observed.note_majorities(map, Instant::now());

@@ -481,6 +481,21 @@ fn lost_node_is_repaired_while_its_decommission_is_paused() {
 }
 
 #[test]
+fn outage_of_a_node_that_nobody_has_heard_begins_with_its_join() {
+    let (mut records, mut observed, long_ago) = world(1);
+    let joined = long_ago + Duration::from_secs(3_600);
+    let newcomer = records.map.nodes.pop().unwrap();
+    observed.note_nodes(&records.map, long_ago);
+    records.map.nodes.push(newcomer);
+    observed.reported_at.extend((1..=3).map(|node| (node, joined)));
+    observed.last_contact.insert(4, long_ago);
+    let noticed = [(4, joined)].into();
+    assert_eq!(observed.unreachable_since(&records.map, &noticed)[&4], long_ago);
+    observed.note_nodes(&records.map, joined);
+    assert_eq!(observed.unreachable_since(&records.map, &noticed)[&4], joined);
+}
+
+#[test]
 fn replaced_node_is_repaired_at_once_and_gone_once_it_has_no_replicas() {
     let (mut records, mut observed, now) = world(1);
     records.operations.balancing_off = true;
