@@ -117,7 +117,7 @@ pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     publish(&opts.preset, &opts.run, &mut Results::default(), progress).await
 }
 
-/// Runs the part of a report that compares with etcd and Valkey, on so many keys. Long turns take
+/// Runs the part of a report that compares with etcd and Valkey, on `keys` keys. Long turns take
 /// twice the time.
 pub async fn beside_peers(
     run: &RoundsOptions,

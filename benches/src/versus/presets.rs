@@ -115,7 +115,7 @@ fn transfers(nodes: &ClusterOptions) -> Plan {
     (comparisons.into(), SideBySide(vec![Median(RATE)]))
 }
 
-/// Plans [`Preset::Peers`] on so many keys.
+/// Plans [`Preset::Peers`] on `keys` keys.
 pub(super) fn peers(nodes: &ClusterOptions, keys: u64) -> Plan {
     let all = [Variant::new(CORACLE, nodes.clone()), Variant::etcd(nodes), Variant::valkey(nodes)];
     let (alone, with_etcd, all) = (&all[..1], &all[..2], &all[..]);

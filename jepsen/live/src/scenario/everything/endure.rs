@@ -34,11 +34,13 @@ const SETTINGS: [&str; 4] = [
 ];
 /// The workloads, and the commands that give them the empty start that their checkers expect.
 const WORKLOADS: [&str; 3] = ["expiry", "queue", "transfer"];
-const RESET: [&str; 6] = [
+const RESET: [&str; 8] = [
     "delete-range --keyspace expiry --yes",
     "delete-range --keyspace transfer --yes",
     "queue rm queue --yes",
     "queue create queue",
+    "queue rm queue-once --yes",
+    "queue create queue-once",
     "queue rm transfer --yes",
     "queue create transfer",
 ];

@@ -16,8 +16,8 @@ use crate::testbed::{Testbed, until};
 
 /// Shards of the standby; the primary has fewer, so that no arcs match.
 const SHARDS: u32 = 5;
-/// Deadline for the workload's members to acknowledge what is written by now.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Deadline for the subscriptions to pass what is written by now. One without members takes a minute.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts the standby's nodes, which stay empty for now. The workloads need their addresses.
 pub(super) async fn start_nodes(operator: &Operator, primary: Setup) -> Result<Cluster, String> {
@@ -39,7 +39,7 @@ pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     operator.endpoints = standby.addresses();
     let url = format!("{}/main", testbed.extras.bucket);
     let (id, follower) = begin_standby(&operator, &url, NODES, SHARDS).await?;
-    wait_for_subscription(testbed).await?;
+    wait_for_subscriptions(testbed).await?;
 
     let from = testbed.operator.endpoints.join(",");
     let to = format!("{}/promoted", testbed.extras.bucket);
@@ -56,16 +56,16 @@ pub(super) async fn run(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     testbed.schedule_backup().await
 }
 
-/// Waits until the workload's subscription has passed the standby's base. A base holds no changes,
-/// so a cursor before it gets a gap (docs/standby.md).
-async fn wait_for_subscription(testbed: &Testbed<Extras>) -> Result<(), String> {
+/// Waits until the subscriptions have passed the standby's base. A base holds no changes, so
+/// `promote` refuses a cursor before it (docs/standby.md).
+async fn wait_for_subscriptions(testbed: &Testbed<Extras>) -> Result<(), String> {
     let Version(now) = testbed.version().await?;
-    until("the subscription has passed the standby's base", CATCH_UP_TIMEOUT, async || {
+    until("the subscriptions have passed the standby's base", CATCH_UP_TIMEOUT, async || {
         let listed = testbed.operator.attempt("subscription ls -o json").await?;
         let printed = serde_json::from_str::<Value>(&listed.stdout).unwrap_or_default();
-        let mut items = printed["items"].as_array().into_iter().flatten();
-        let found = items.find(|item| item["name"] == "subscription");
-        let cursor = found.and_then(|item| item["acknowledged"].as_str()?.parse::<u64>().ok());
+        let items = printed["items"].as_array().into_iter().flatten();
+        let cursors = items.map(|item| item["acknowledged"].as_str()?.parse::<u64>().ok());
+        let cursor = cursors.min().flatten();
         cursor.filter(|cursor| *cursor >= now).map(drop).ok_or_else(|| listed.to_string())
     })
     .await
