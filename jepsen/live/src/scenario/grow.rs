@@ -2,7 +2,8 @@
 //! and shrinks to four. A checked load and one slow scan run throughout.
 //!
 //! No request may fail, no disk may enter its reserve, and no node may exceed its memory budget.
-//! The nodes may copy at most a fifth more than the least that these changes need.
+//! The nodes may copy at most a fifth more than the least that these changes need. The client's
+//! memory must stay bounded during the scan.
 
 mod bulk;
 mod readings;

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::testbed::memory;
 use crate::testbed::noise::noise;
 
 const PREFIX: &str = "bulk/";
@@ -25,6 +26,9 @@ const WRITING_MIN: Duration = Duration::from_secs(45);
 const SCAN_PAUSE: Duration = Duration::from_millis(200);
 /// Number of last keys that are deleted once the scan has begun. It must still show them.
 const DELETED: usize = 50;
+/// During the scan, this process may grow by one of so many parts of the values. That leaves room
+/// for the checked load's ledger, but not for a client that reads ahead without limit.
+const GROWTH_DIVISOR: usize = 4;
 
 /// The values, each of which follows from its number.
 #[derive(Clone)]
@@ -42,6 +46,10 @@ pub(super) struct SlowScan {
 
 fn key(number: usize) -> String {
     format!("{PREFIX}{number:012}")
+}
+
+fn own_memory() -> Result<u64, String> {
+    memory::resident(std::process::id()).ok_or_else(|| "/proc shows no memory".to_owned())
 }
 
 impl Bulk {
@@ -68,6 +76,7 @@ impl Bulk {
     pub(super) async fn start_slow_scan(&self) -> Result<SlowScan, String> {
         let ((hurry, mut hurried), bulk, began) =
             (oneshot::channel(), self.clone(), Instant::now());
+        let memory_max = own_memory()? + (self.count * VALUE_BYTES / GROWTH_DIVISOR) as u64;
         let mut scan = self.client.scan(..).prefix(PREFIX).stream();
         let mut entry = scan.next().await;
         let task = tokio::spawn(async move {
@@ -78,6 +87,12 @@ impl Bulk {
                 let found = found.map_err(|error| format!("scan {}: {error}", key(number)))?;
                 if found.key != key(number) || found.value != bulk.value(number) {
                     return Err(format!("the scan lacks {}, or has another value", key(number)));
+                }
+                let memory = own_memory()?;
+                if memory > memory_max {
+                    return Err(format!(
+                        "the scan's client uses {memory} bytes, over {memory_max}"
+                    ));
                 }
                 is_slow = is_slow && timeout(SCAN_PAUSE, &mut hurried).await.is_err();
                 entry = scan.next().await;
