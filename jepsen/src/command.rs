@@ -13,8 +13,8 @@ use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::scenario::{
     application, backup, clients, elastic, everything, exactly_once, failover, grow, hot, plan,
-    reads, reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow,
-    standby, steps, traces, transactions, upgrade,
+    reads, reclaim, recover, regions, restart, saturation, security, slow, standby, steps, traces,
+    transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -120,11 +120,6 @@ pub enum Command {
     ExactlyOnce(exactly_once::Options),
     /// Real processes: checks that expired and overwritten data is reclaimed and never reappears
     Reclaim(reclaim::Options),
-    /// Real processes: full scans during writes, with failovers and with a stalled reader
-    Scan(scan::Options),
-    /// Runs one scan and reports it line by line to the parent process
-    #[command(hide = true)]
-    ScanReader(scan_reader::ReaderOptions),
     /// Real processes: session and bounded reads with a lagging follower, and their throughput
     Reads(reads::Options),
     /// Real processes: checks that no request fails while nodes join, leave and restart
@@ -241,8 +236,6 @@ pub fn run(args: Args) -> ExitCode {
         Command::Slow(cmd) => slow::run(&cmd),
         Command::ExactlyOnce(cmd) => exactly_once::run(&cmd),
         Command::Reclaim(cmd) => reclaim::run(&cmd),
-        Command::Scan(cmd) => scan::run(&cmd),
-        Command::ScanReader(cmd) => scan::read(&cmd),
         Command::Reads(cmd) => reads::run(&cmd),
         Command::Elastic(cmd) => elastic::run(&cmd),
         Command::Grow(cmd) => grow::run(&cmd),

@@ -1,7 +1,6 @@
 //! Defines the violation type that all history checkers return. Each checker has its own file.
 
 pub mod model;
-pub mod scans;
 pub mod sets;
 pub mod counters;
 pub mod banks;

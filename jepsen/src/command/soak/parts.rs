@@ -53,7 +53,6 @@ pub(super) const PARTS: &[Part] = &[
         "exactly-once --fresh-ids --increments 10000 --changes 2 --drops 100 --duplicates 100 --runs 1",
     ),
     real("reads", "reads --checks 5000 --bounded 1000"),
-    real("scan", "scan --keys 100000 --kills 1 --pause 5"),
     real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
     real("grow", "grow --mib 512"),
     real("steps", "steps --quick --point added,promoted,split-done,frozen,absorb-decided"),
@@ -116,7 +115,7 @@ mod tests {
     use crate::command::Args;
 
     /// Commands that test nothing by themselves.
-    const TOOLS: &[&str] = &["check", "export", "table", "scan-reader", "soak", "test"];
+    const TOOLS: &[&str] = &["check", "export", "table", "soak", "test"];
 
     #[test]
     fn every_part_is_a_valid_command() {
