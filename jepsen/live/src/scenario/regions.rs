@@ -3,7 +3,7 @@
 //!
 //! A checked load runs throughout in the other two regions, and none of its requests may fail.
 //! Beside it run the workloads of watches, cached reads, transactions and locks. The commands and
-//! the released clients reach all nodes without a delay.
+//! the previous release's client reach all nodes without a delay.
 
 mod continents;
 mod extras;
@@ -11,7 +11,7 @@ mod latency;
 mod rings;
 mod upgrade;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::ShardId;
@@ -50,9 +50,9 @@ pub struct Options {
     /// How long the link between the continents is cut (default: 300, or 20 with --quick)
     #[arg(long, value_name = "SECONDS", requires = "rings", value_parser = clap::value_parser!(u64).range(2..=604_800))]
     pub cut_seconds: Option<u64>,
-    /// Binary of a release whose client must work too; repeatable. The last is also upgraded
+    /// Binary of the previous release, whose client must work too, and which is upgraded
     #[arg(long, value_name = "FILE")]
-    pub old: Vec<PathBuf>,
+    pub old: Option<PathBuf>,
     /// Keep logs, data and histories in this new or empty directory, even if the test passes
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -63,30 +63,30 @@ pub struct Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(options: &Options) -> Result<bool, String> {
-    let old = options.old.iter().map(|path| binary(Some(path.clone())));
-    let old = old.collect::<Result<Vec<PathBuf>, String>>()?;
-    if old.is_empty() {
+    let old = options.old.clone().map(|path| binary(Some(path))).transpose()?;
+    let old = old.as_deref();
+    if old.is_none() {
         println!("no released client is tested: pass --old FILE");
     }
     let round_trip = Duration::from_millis(options.round_trip_ms);
     if options.rings {
-        return rings::run(options, &old, round_trip);
+        return rings::run(options, old, round_trip);
     }
     let voters = if options.quick { 3 } else { 5 };
     let (program, dir) = (&options.program, options.dir.as_deref());
     let passed = in_directory("regions", program.clone(), dir, async |operator| {
         let mut testbed = extras::start(operator, round_trip, voters).await?;
-        let steps = run_under_load(&mut testbed, &old).await;
+        let steps = run_under_load(&mut testbed, old).await;
         Ok(testbed.finish(steps).await)
     })?;
-    let Some(previous) = old.last().filter(|_| passed) else { return Ok(passed) };
+    let Some(previous) = old.filter(|_| passed) else { return Ok(passed) };
     let dir = dir.map(|dir| dir.join("upgrade"));
     in_directory("regions-upgrade", program.clone(), dir.as_deref(), async |operator| {
         upgrade::run(operator, previous, round_trip).await
     })
 }
 
-async fn run_under_load(testbed: &mut Testbed<Links>, old: &[PathBuf]) -> Result<(), String> {
+async fn run_under_load(testbed: &mut Testbed<Links>, old: Option<&Path>) -> Result<(), String> {
     latency::measure(testbed).await?;
     let (began, client) = (Instant::now(), testbed.client_in(SECOND)?);
     let (appends, mut workloads) = (Calls::since(began), workloads::all(began));
@@ -121,16 +121,16 @@ async fn run_under_load(testbed: &mut Testbed<Links>, old: &[PathBuf]) -> Result
 async fn run_phases(
     testbed: &mut Testbed<Links>,
     load: &CheckedLoad,
-    old: &[PathBuf],
+    old: Option<&Path>,
 ) -> Result<(), String> {
     load.run_phase("split, move and merge", reshape(testbed)).await?;
     load.run_phase("lock and back up", run_commands(testbed)).await?;
     load.run_phase("cached reads", read_from_cache(testbed)).await?;
     load.run_phase("move the home", set_home(testbed, [SECOND, HOME, THIRD])).await?;
-    load.run_phase("released clients", use_old_clients(testbed, old, "moved")).await?;
+    load.run_phase("released client", use_old_client(testbed, old, "moved")).await?;
     load.run_phase("move it back", set_home(testbed, REGIONS)).await?;
     load.run_phase("kill the home", kill_home(testbed)).await?;
-    load.run_phase("released clients", use_old_clients(testbed, old, "killed")).await?;
+    load.run_phase("released client", use_old_client(testbed, old, "killed")).await?;
     load.run_phase("the home returns", restart_home(testbed)).await?;
     load.run_phase("cut the home off", async {
         testbed.extras.distances.cut_off(Some(HOME));
@@ -196,19 +196,18 @@ async fn set_home(testbed: &Testbed<Links>, order: [&str; 3]) -> Result<(), Stri
     testbed.wait_for_leaders_in(order[0]).await
 }
 
-/// Writes, reads and scans with the command line of each release, which uses its client library.
-async fn use_old_clients<Extras>(
+/// Writes, reads and scans with the previous release's command, which uses its client library.
+async fn use_old_client<Extras>(
     testbed: &Testbed<Extras>,
-    old: &[PathBuf],
+    old: Option<&Path>,
     value: &str,
 ) -> Result<(), String> {
-    for (number, program) in old.iter().enumerate() {
-        let mut operator = testbed.operator.clone();
-        operator.program.clone_from(program);
-        operator.run(&format!("put released-{number} {value}")).await?;
-        operator.shows(&format!("get released-{number}"), value).await?;
-        operator.shows("scan --prefix released-", value).await?;
-    }
+    let Some(program) = old else { return Ok(()) };
+    let mut operator = testbed.operator.clone();
+    operator.program = program.to_owned();
+    operator.run(&format!("put released {value}")).await?;
+    operator.shows("get released", value).await?;
+    operator.shows("scan --prefix released", value).await?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! each continent's files for the other's keys and values.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use coracle_client::subscription::{Message, NewSubscription};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::continents::{AMERICA, EUROPE, Ocean, distance_flags, start_nodes};
 use super::extras::TIMEOUT;
-use super::{Options, use_old_clients};
+use super::{Options, use_old_client};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::http_get;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
@@ -33,16 +33,16 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most rounds of calls in each half of a cut, so that a cut of hours is a light load.
 const ROUNDS_MAX: u32 = 2_000;
 
-/// Runs the scenario, and returns whether it passed. It begins on the last of the `old` programs.
+/// Runs the scenario, and returns whether it passed. It begins on the `old` program, if any.
 pub(super) fn run(
     options: &Options,
-    old: &[PathBuf],
+    old: Option<&Path>,
     round_trip: Duration,
 ) -> Result<bool, String> {
     let (kills, cut_s) = if options.quick { (5, 20) } else { (21, 300) };
     let cut_s = options.cut_seconds.unwrap_or(cut_s);
     in_directory("rings", options.program.clone(), options.dir.as_deref(), async |operator| {
-        let first = old.last().unwrap_or(&operator.program).clone();
+        let first = old.unwrap_or(operator.program.as_path()).to_owned();
         let regions = [[EUROPE; 3], [AMERICA; 3]].concat();
         let mut testbed = start_nodes(operator, &first, regions, round_trip).await?;
         let marks = MarkedValues::new(SIDES.len(), 1);
@@ -61,7 +61,7 @@ pub(super) fn run(
 /// Begins with Europe alone, and adds the ring under a load of which no request may fail.
 async fn adopt(
     testbed: &mut Testbed<Ocean>,
-    old: &[PathBuf],
+    old: Option<&Path>,
     round_trip: Duration,
 ) -> Result<(), String> {
     for at in testbed.nodes_of(AMERICA) {
@@ -83,7 +83,7 @@ async fn adopt(
 
 async fn add_ring(
     testbed: &mut Testbed<Ocean>,
-    old: &[PathBuf],
+    old: Option<&Path>,
     round_trip: Duration,
 ) -> Result<(), String> {
     let (program, operator) = (testbed.operator.program.clone(), testbed.operator.clone());
@@ -99,7 +99,7 @@ async fn add_ring(
     for at in testbed.nodes_of(AMERICA) {
         testbed.cluster.restart(at)?;
     }
-    use_old_clients(testbed, old, "before").await?;
+    use_old_client(testbed, old, "before").await?;
     operator.run(&format!("ring create us --regions {AMERICA} --shards 2 --yes")).await?;
     for ((region, keyspace), name) in SIDES.into_iter().zip(["default", "us"]) {
         operator.run(&format!("keyspace create {keyspace} --ring {name}")).await?;
@@ -108,7 +108,7 @@ async fn add_ring(
         operator.run(&format!("{backup} --every 1d --continuous")).await?;
     }
     operator.shows("ring ls", "users-us").await?;
-    use_old_clients(testbed, old, "after").await
+    use_old_client(testbed, old, "after").await
 }
 
 /// Repeats a command that is refused until new nodes have met.
