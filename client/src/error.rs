@@ -173,11 +173,6 @@ impl Error {
             inner.message.push_str(": see `coracle status`");
             // The attempt went to the home, which is not at fault.
             (inner.shard, inner.node) = (fault.number(metadata::SHARD).map(ShardId), None);
-        } else if let Some(key) = fault.text(metadata::KEY)
-            && !what.contains(&format!("\"{key}"))
-        {
-            // Nodes before 0.6.0 name the key only in the metadata.
-            inner.message.push_str(&format!(", at the key \"{key}\""));
         }
         Error::new(inner)
     }

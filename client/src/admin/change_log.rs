@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{limits, v1};
 
 use super::{Admin, Effect, KeyspaceState, NewKeyspace};
@@ -26,14 +25,7 @@ impl Admin {
         new: NewKeyspace,
         change_log: bool,
     ) -> Result<KeyspaceState, Error> {
-        let outcome = if new.validate_only { Outcome::NotApplied } else { Outcome::Applied };
         let created = self.create(ring, new, !change_log).await?;
-        if !change_log && !created.change_log_off {
-            let message = "the node is too old to switch a change log off: upgrade every node, \
-                           then run `coracle upgrade finalize` and `coracle keyspace set`";
-            let fault = Fault::new(Reason::Unsupported, message).with_outcome(outcome);
-            return Err(Error::from_fault(fault, 1, true));
-        }
         self.state_of(created).await
     }
 

@@ -63,7 +63,8 @@ pub(super) async fn queue_is_home(case: &Case) -> Checked {
 
 pub(super) async fn conflict_key(case: &Case) -> Checked {
     let (client, key) = (case.open().await?, case.key("b"));
-    let locked = Fault::aborted(AbortCause::Locked, "the relay says so").with_key(key.as_bytes());
+    let message = format!("the relay has locked the entity of \"{key}\"");
+    let locked = Fault::aborted(AbortCause::Locked, message).with_key(key.as_bytes());
     // After this delay, no time remains for a second commit.
     case.relay.script(move |call| match call.id() {
         Some(_) => after(Duration::from_secs(2), refuse(&locked)),
