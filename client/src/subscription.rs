@@ -198,7 +198,7 @@ impl NewSubscription {
     }
 
     /// First delivers the keys that exist at its start, as puts. Members have the time of `keep`
-    /// for that. Until then, a member of 0.2.0 ends with an error.
+    /// for that.
     pub fn with_snapshot(self) -> NewSubscription {
         NewSubscription { with_existing: true, ..self }
     }

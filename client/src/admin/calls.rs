@@ -56,8 +56,7 @@ impl Admin {
     }
 
     /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
-    /// close connections at their maximum age, and nodes of the first release close all of them
-    /// when they join a cluster.
+    /// close connections at their maximum age.
     pub(super) async fn call_node<T: Any + Send, F: RpcFuture<T>>(
         &self,
         address: &str,

@@ -13,8 +13,6 @@ use crate::pipeline::Pipeline;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
 /// Handle for diagnosis calls, from [`Admin::diagnosis`]. Cheap to clone.
-///
-/// Nodes of version 0.1 answer [`Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Clone)]
 pub struct DiagnosisAdmin {
     pub(super) admin: Admin,

@@ -119,8 +119,8 @@ impl Admin {
         self.request_plan(request).await
     }
 
-    /// Fails as [`Admin::decommission`] would, without changing anything. A controller up to
-    /// release 0.2 and the in-memory cluster check nothing.
+    /// Fails as [`Admin::decommission`] would, without changing anything. The in-memory cluster
+    /// checks nothing.
     pub async fn check_decommission(&self, node: NodeId) -> Result<(), Error> {
         let request = v1::PlanRebalanceRequest { decommission: node.0, ..Default::default() };
         self.request_plan(request).await.map(drop)

@@ -189,8 +189,8 @@ impl Admin {
         self.change_ring(request).await.map(drop)
     }
 
-    /// Returns a ring's name as a request's field: empty for `default`. Another ring must be in the
-    /// map, because an older node would ignore the field and use `default`.
+    /// Returns a ring's name as a request's field: empty for `default`. Fails with `NotFound`
+    /// unless the map has the ring.
     pub(super) async fn ring_field(&self, ring: &str) -> Result<String, Error> {
         if ring.is_empty() || ring == DEFAULT_RING {
             return Ok(String::new());

@@ -85,8 +85,7 @@ impl Task {
     }
 
     /// Hides the task until `timeout` from now, so that long work does not run twice. Returns false
-    /// if the lease is lost. Before an upgrade from 0.5.0 is finalized, a call that fails or is
-    /// dropped may lose it.
+    /// if the lease is lost.
     pub async fn extend(&mut self, timeout: Duration) -> Result<bool, Error> {
         // 0 would mean the default.
         self.settle(Settlement::Extend(millis(timeout).max(1))).await
@@ -254,7 +253,7 @@ impl Tasks {
     ) -> Result<bool, Error> {
         let mut operations = receipt.settle(task, &how, self.now_ms().await?);
         if let Settlement::Extend(_) = how {
-            // An older server would refuse the lease record above a quota.
+            // Only this client has the receipt, and a quota could refuse the lease record.
             operations.pop();
         }
         let is_applied = self.apply(task, operations).await?;

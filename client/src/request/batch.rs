@@ -41,8 +41,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 ///
 /// An aborted batch is repeated until the timeout. It then fails with
 /// [`ErrorKind::TransactionConflict`], or with [`ErrorKind::Unavailable`] if a shard has not
-/// answered the last attempt. Before an upgrade from 0.2.0 is finalized, it fails with
-/// [`ErrorKind::Unsupported`].
+/// answered the last attempt.
 ///
 /// A batch over the keyspaces of several rings is not sent. It fails with
 /// [`ErrorKind::InvalidArgument`] and the [reason](Error::reason) `CROSS_RING`.
@@ -85,8 +84,7 @@ impl Batch {
     ///
     /// If the keys do not share a shard, as after a split, it fails with [`ErrorKind::CrossEntity`]
     /// and is never applied: group them again. The client has then fetched a map, but a split
-    /// reaches the map with a delay, so pause if the groups stay the same. Before an upgrade from
-    /// 0.4.0 is finalized, it fails with [`ErrorKind::Unsupported`].
+    /// reaches the map with a delay, so pause if the groups stay the same.
     pub fn one_shard(mut self) -> Batch {
         self.one_shard = true;
         self

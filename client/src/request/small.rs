@@ -1,6 +1,5 @@
 //! Defines the calls on one key that travel as a batch: a touch, a put that keeps the TTL, a write
-//! that returns the replaced entry, and an increment with bounds. Until an upgrade from 0.2.0 is
-//! finalized, they fail with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+//! that returns the replaced entry, and an increment with bounds.
 
 use std::ops::RangeBounds;
 use std::time::Duration;

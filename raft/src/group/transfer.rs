@@ -163,7 +163,7 @@ impl Group {
     }
 
     /// Returns whether a quorum responds within a heartbeat interval to a request that needs no
-    /// disk. Heartbeats cannot show that: a follower of 0.2.0 responds only after its pending syncs.
+    /// disk.
     pub(crate) async fn reaches_quorum_quickly(&self) -> bool {
         let mut asks = Vec::new();
         for (id, member) in self.status().members {

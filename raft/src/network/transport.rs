@@ -58,7 +58,7 @@ pub enum TransportError {
 pub struct SlowLink {
     /// The receiving node.
     pub node: NodeId,
-    /// The measured rate of entries and snapshots. Towards release 0.2, it may be an upper bound.
+    /// The measured rate of entries and snapshots.
     pub bytes_per_second: u64,
 }
 

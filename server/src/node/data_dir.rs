@@ -487,7 +487,7 @@ impl IdentityStore for DataDir {
 
     fn plan(&self) -> Option<Bytes> {
         let plan = self.read("INIT")?;
-        // The first release never removed the file.
+        // The file outlasts a crash just after `save_map` has written, and 0.1.0 never removed it.
         let is_complete = self.map().is_some_and(|map| is_bootstrapped(&map));
         (!is_complete).then(|| plan.into())
     }

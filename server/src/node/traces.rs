@@ -62,7 +62,7 @@ async fn run(ctx: &NodeContext, sampler: Sampler, sink: mpsc::Sender<Span>) {
     loop {
         tokio::select! {
             biased;
-            // An older node refuses the command, and a lost one only costs spans.
+            // A lost command only costs spans.
             Some(_) = commands.next() => {}
             _ = poll.tick() => record_finished(ctx, &member.host, &tracer),
             Some(entry) = sampled.recv() => {

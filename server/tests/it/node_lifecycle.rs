@@ -148,7 +148,7 @@ async fn full_disk_stays_ready_and_log_replay_stays_live() {
     assert_eq!(refused.code(), tonic::Code::Unavailable, "another node may serve: {refused}");
     let map = ClusterServiceClient::new(channel.clone()).get_map(v1::GetMapRequest {}).await;
     let refused = Fault::from_status(&map.unwrap_err()).reason;
-    assert_eq!(refused, Reason::NotLeader, "clients of the first release ask another node");
+    assert_eq!(refused, Reason::NotLeader, "clients ask another node");
     assert!(!starting.is_finished());
 
     reads_slowly.store(false, Ordering::SeqCst);

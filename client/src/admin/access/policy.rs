@@ -180,7 +180,7 @@ pub struct PolicyChanged {
     /// Advice, such as other grants that still allow what was revoked.
     pub warnings: Vec<String>,
     /// For people: the mode, limit, audit rule or removed tokens before the change. `None` for
-    /// other changes, and from release 0.2.0.
+    /// other changes.
     pub before: Option<String>,
     /// The same after the change.
     pub after: Option<String>,

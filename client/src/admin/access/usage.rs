@@ -69,7 +69,7 @@ pub struct CallerUsage {
 pub struct ErasureRecorded {
     /// The time within which deleted values leave the disks of the nodes that answered.
     pub forget_after: Duration,
-    /// Nodes that did not answer, or are too old to forget.
+    /// Nodes that did not answer.
     pub unreached_nodes: Vec<NodeId>,
     /// The time by which each scheduled backup that is not continuous begins a base that lists the
     /// erasure, in milliseconds since 1970; `None` if the keyspace's ring has no such backup.

@@ -19,8 +19,7 @@ pub trait ChangeFeed: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>>;
 
     /// Reads the page that follows `place`. The last one reaches `upto`, which is at most a fixed
-    /// version. Only a leader of release 0.5.0 goes beyond it. Fails with `VERSION_GONE` if the
-    /// shard lacks changes.
+    /// version. Fails with `VERSION_GONE` if the shard lacks changes.
     fn changes(
         &self,
         place: FeedPlace,

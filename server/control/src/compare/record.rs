@@ -1,5 +1,5 @@
 //! Stores the latest comparison of each shard under the key `comparisons` of the system keyspace,
-//! and derives the schedule from it. Older controllers ignore the record.
+//! and derives the schedule from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -57,7 +57,7 @@ async fn a_standby_adopts_no_revocation_of_its_own_nodes() {
     let refusal = perform(&controller, check("own")).await.unwrap_err();
     assert!(refusal.message.contains("n2 still uses this certificate"), "{refusal}");
     assert_eq!(perform(&controller, check("old")).await.unwrap_err().reason, Reason::NoQuorum);
-    // A command of 0.3.0 checks nothing first.
+    // The controller refuses the policy also without that check.
     controller.access.adopt_policy(revoking("own"), [].into()).await.unwrap_err();
     assert!(controller.records.load_policy().await.unwrap().0.revoked.is_empty());
 }
