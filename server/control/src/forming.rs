@@ -75,14 +75,12 @@ impl<'a> Forming<'a> {
         if !is_late || 2 * created.len() <= shard.replicas.len() {
             return Err(missing.join("; "));
         }
-        // An interrupted init of release 0.1.0 may have left replicas with empty logs: without the
-        // first one, none would campaign.
-        self.try_create(created[0].node, create_command(shard, created[0], true), stalled).await
+        self.initialize_empty_log(shard, created[0], stalled).await
     }
 
     /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails
     /// slowly. A node that hangs then costs one timeout per round, not one per shard.
-    async fn try_create(
+    pub(crate) async fn try_create(
         &self,
         node: u64,
         create: peer::CreateReplica,

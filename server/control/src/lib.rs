@@ -46,6 +46,7 @@ mod access;
 mod restore;
 mod backup;
 mod controller;
+mod migration;
 mod planning;
 mod compare;
 mod standby;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{formats, peer, rings, v1};
+use coracle_proto::{peer, rings, v1};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
@@ -44,20 +44,6 @@ impl Controller {
                 sending.extend(self.publisher.push_map(&records.map, &mut in_flight));
             }
         }
-    }
-
-    /// Writes the floor into a map of an earlier release, for the nodes and clients of the previous
-    /// one. It asks for no marks, because each node marks its directory before it stores the map.
-    pub(crate) async fn record_floor(&self, map: &v1::ShardMap) {
-        if map.active_version >= formats::FLOOR {
-            return;
-        }
-        let raised = self.records.change(|map, _| {
-            let before = map.active_version;
-            map.active_version = formats::from_wire(before);
-            Ok(map.active_version != before)
-        });
-        self.note_round("record the active version", &raised.await);
     }
 
     /// Creates the initial replicas of forming shards; see [`Forming`].
