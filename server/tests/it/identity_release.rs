@@ -4,11 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_proto::formats::{FLOOR, NEWEST};
+use coracle_proto::peer::Adopt;
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
 use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
 use coracle_server_base::release::Release;
+use coracle_server_control::IdentityStore;
 use coracle_storage_env::Fs;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
 use coracle_storage_env::fs::{read_file, write_file_atomic};
@@ -134,6 +136,28 @@ fn a_start_raises_an_old_mark_to_the_floor() {
     assert!(Identity::is_below_floor(&fs, dir));
     assert_eq!(start(&fs, "0.7.0").unwrap().marked_version(), FLOOR);
     assert!(!Identity::is_below_floor(&fs.crash(Loss::All), dir));
+}
+
+#[test]
+fn a_new_node_joins_no_cluster_below_the_floor() {
+    let fs = FaultyFs::new(1);
+    let data_dir = DataDir::open(Arc::new(fs.clone()), Path::new("/data"), Locking::None).unwrap();
+    let adopt = |active_version| {
+        let cluster_id = "0b6b2a3e-1c7d-4f00-8a11-5e5e5e5e5e5e".to_owned();
+        data_dir.adopt(&Adopt { cluster_id, node: 3, active_version, ..Default::default() })
+    };
+    data_dir.join_nonce(7).unwrap();
+    let before = files(&fs);
+    // A map that no release has finalized has version 0.
+    for version in [0, FLOOR - 1] {
+        let error = adopt(version).unwrap_err();
+        assert!(error.contains(&format!("at active version {version}:")), "{error}");
+        assert!(error.contains("run `coracle upgrade finalize` there"), "{error}");
+        assert_eq!(files(&fs), before, "a refused join changes nothing");
+        assert_eq!(data_dir.node_identity(), None);
+    }
+    adopt(FLOOR).expect("the same process joins once the cluster is finalized");
+    assert_eq!(data_dir.marked_version(), FLOOR);
 }
 
 #[test]
