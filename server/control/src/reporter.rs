@@ -1,9 +1,10 @@
 //! Builds this node's report, and the statuses of its replicas.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Node, Shard, ShardMap};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Node, NodeId, Shard, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::group::{Agreement, Group};
 use coracle_raft::host::{Host, ReplicaCondition};
@@ -45,6 +46,21 @@ pub(crate) struct Reporter {
     pub(super) slot: OnceLock<SlotReport>,
     pub(super) vitals: OnceLock<Box<dyn Fn() -> v1::NodeVitals + Send + Sync>>,
     work: Mutex<WorkMeter>,
+    known_since: Mutex<KnownSince>,
+}
+
+/// Since when this node has known each node of its map. One that it has never heard counts as silent
+/// from then on. A new controller has not seen the joins, and would take a longer silence for an
+/// outage.
+#[derive(Default)]
+struct KnownSince(BTreeMap<NodeId, Instant>);
+
+impl KnownSince {
+    /// Notes the map's nodes. Those of the first map are known since this node has `started`.
+    fn note(&mut self, nodes: impl Iterator<Item = NodeId>, started: Instant, now: Instant) {
+        let new = if self.0.is_empty() { started } else { now };
+        self.0 = nodes.map(|node| (node, self.0.get(&node).copied().unwrap_or(new))).collect();
+    }
 }
 
 impl Reporter {
@@ -61,6 +77,7 @@ impl Reporter {
             slot: OnceLock::new(),
             vitals: OnceLock::new(),
             work: Mutex::default(),
+            known_since: Mutex::default(),
         }
     }
 
@@ -69,12 +86,6 @@ impl Reporter {
         let space = (self.disk_space)();
         let replicas = self.replica_statuses(false);
         let map = self.map.current();
-        let uptime = self.started.elapsed();
-        let contacts = map.iter().flat_map(|map| map.nodes()).filter_map(|node| {
-            let age = contact_age(self.commands.since_contact(node.id), uptime);
-            let silent_ms = u64::try_from(age.as_millis()).ok()?;
-            Some(peer::NodeHeard { node: node.id.0, silent_ms })
-        });
         let stuck = self.host.stuck_replicas().into_iter().map(|it| peer::StuckReplica {
             replica: it.replica.0,
             needed_bytes: it.needed_bytes,
@@ -82,7 +93,7 @@ impl Reporter {
         });
         peer::NodeReport {
             stuck: stuck.collect(),
-            heard: contacts.collect(),
+            heard: map.as_deref().map(|map| self.contacts(map)).unwrap_or_default(),
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),
             disk_reserve_bytes: self.disk_reserve,
@@ -93,6 +104,18 @@ impl Reporter {
             far_from_region: map.as_deref().is_some_and(|map| self.is_far_from_region(map)),
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
+    }
+
+    /// Returns how long each node of the map has been silent.
+    fn contacts(&self, map: &ShardMap) -> Vec<peer::NodeHeard> {
+        let mut known = self.known_since.lock();
+        known.note(map.nodes().map(|node| node.id), self.started, Instant::now());
+        let contacts = known.0.iter().filter_map(|(node, since)| {
+            let age = contact_age(self.commands.since_contact(*node), since.elapsed());
+            let silent_ms = u64::try_from(age.as_millis()).ok()?;
+            Some(peer::NodeHeard { node: node.0, silent_ms })
+        });
+        contacts.collect()
     }
 
     /// Returns whether most of the measured nodes of this one's region, itself included, are distant.
@@ -235,5 +258,22 @@ pub(crate) fn role(role: Role) -> v1::ReplicaRole {
     match role {
         Role::Voter => v1::ReplicaRole::Voter,
         Role::Learner => v1::ReplicaRole::Learner,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_joins_is_not_silent_since_the_start_of_this_one() {
+        let (mut known, started) = (KnownSince::default(), Instant::now());
+        let [first, joined, later] = [1, 3_600, 7_200].map(|it| started + Duration::from_secs(it));
+        known.note([1, 2].map(NodeId).into_iter(), started, first);
+        known.note([1, 2, 3].map(NodeId).into_iter(), started, joined);
+        known.note([1, 3].map(NodeId).into_iter(), started, later);
+        assert_eq!(known.0, BTreeMap::from([(NodeId(1), started), (NodeId(3), joined)]));
     }
 }
