@@ -251,11 +251,7 @@ impl Tasks {
         receipt: &mut Receipt,
         how: Settlement,
     ) -> Result<bool, Error> {
-        let mut operations = receipt.settle(task, &how, self.now_ms().await?);
-        if let Settlement::Extend(_) = how {
-            // Only this client has the receipt, and a quota could refuse the lease record.
-            operations.pop();
-        }
+        let operations = receipt.settle(task, &how, self.now_ms().await?);
         let is_applied = self.apply(task, operations).await?;
         (receipt.due_ms, receipt.version) = (task.due_ms, task.version);
         Ok(is_applied)

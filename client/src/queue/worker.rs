@@ -294,7 +294,6 @@ impl Task {
                 None => Err(Interruption::LeaseLost),
             }
         };
-        // An extension in flight is never dropped: that would lose a dead letter's lease.
         let extending = async {
             // Counted from the start of a call, since one that fails takes seconds.
             let next = || sleep(lease / EXTENSIONS_PER_LEASE);
