@@ -2041,8 +2041,8 @@ type OperationResult struct {
 	// BATCH_CURRENT_BYTES_MAX, or a late retry finds the write outside the keyspace's history.
 	ValueLeftOut bool `protobuf:"varint,4,opt,name=value_left_out,json=valueLeftOut,proto3" json:"value_left_out,omitempty"`
 	// For an increment of an applied Write: its key's expiry after the batch, as in Entry. 0 if the key
-	// does not expire or the batch deleted it. Also 0 in a CommitResponse, before release 0.6.0, and
-	// if a late retry finds the write outside the keyspace's history.
+	// does not expire or the batch deleted it. Also 0 in a CommitResponse, and if a late retry
+	// finds the write outside the keyspace's history.
 	ExpiresAtMs   uint64 `protobuf:"varint,5,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2466,7 +2466,7 @@ type CommitResponse struct {
 	// sees the cause.
 	FailedAt uint64 `protobuf:"varint,5,opt,name=failed_at,json=failedAt,proto3" json:"failed_at,omitempty"`
 	// The index of one item for each entity that other batches want too. A batch is cheapest if such
-	// an entity is its home. Empty if the batch has met no rival, and before release 0.6.0.
+	// an entity is its home. Empty if the batch has met no rival.
 	BusyItems     []uint32 `protobuf:"varint,6,rep,packed,name=busy_items,json=busyItems,proto3" json:"busy_items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5352,7 +5352,7 @@ type FailedChange struct {
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The change's version.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	// The whole change. Absent if the task would exceed 1 MiB, or a member of 0.2.0 has pushed it.
+	// The whole change. Absent if the task would exceed 1 MiB, or was stored without it.
 	Change        *Change `protobuf:"bytes,4,opt,name=change,proto3" json:"change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5419,9 +5419,8 @@ func (x *FailedChange) GetChange() *Change {
 // A task: a value in the keyspace "queues", whose entity rule is the delimiter "/". Its key is
 // NAME/due/TIME/ID or NAME/dead/ID. TIME is in milliseconds since 1970, as 16 decimal digits; ID is
 // 32 hexadecimal digits, and unique in its queue. Move or delete the key only by if_version.
-// Two more keys have empty values: NAME/created, without which a queue that has no tasks
-// refuses pushes, and
-// NAME/sweep, with a TTL of 60 s, which only workers before release 0.6.0 write.
+// One more key has an empty value: NAME/created, without which a queue that has no tasks refuses
+// pushes. Nodes and workers ignore a stored key NAME/sweep.
 type TaskRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At most 64 KiB, except for a FailedChange.

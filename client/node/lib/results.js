@@ -253,7 +253,7 @@ function utf8(bytes) {
  * @property {Buffer} keyBytes The change's key.
  * @property {string} version The change's version.
  * @property {number} createdMs When the member gave up, in milliseconds since 1970.
- * @property {Change | null} change Null if its value has nearly 1 MiB, or 0.2.0 gave up.
+ * @property {Change | null} change Null if its value has nearly 1 MiB, or it was not stored.
  */
 
 module.exports = { Change, Entry, KeyValue };

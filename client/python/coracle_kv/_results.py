@@ -221,4 +221,4 @@ class DeadLetter:
     created_ms: int
     """When the member gave up, in milliseconds since 1970."""
     change: Change | None
-    """The change; `None` if its value has nearly 1 MiB, or a member of 0.2.0 gave up."""
+    """The change; `None` if its value has nearly 1 MiB, or it was not stored."""
