@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
-	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -109,10 +108,9 @@ func (e *Error) number(name string) uint64 {
 // isAbort reports whether a commit or a check of reads was aborted, whatever the cause.
 func (e *Error) isAbort() bool { return e.Reason == "TRANSACTION_ABORTED" }
 
-// isFullOfWatches reports whether a node has all the watches that it allows. Releases up to 0.5.0
-// say so only in words.
+// isFullOfWatches reports whether a node has all the watches that it allows.
 func (e *Error) isFullOfWatches() bool {
-	return e.Kind == Overloaded && (e.Metadata["limit"] == "WATCHES_MAX" || strings.Contains(e.Message, "watches already"))
+	return e.Kind == Overloaded && e.Metadata["limit"] == "WATCHES_MAX"
 }
 
 // refusesCaller reports whether a node has objected to the caller, which shows that it serves others.

@@ -239,7 +239,7 @@ func (c *cluster) failure(ctx context.Context, call *call, count tally, e *Error
 		if e.Metadata["cause"] == "unavailable" {
 			e.Kind, e.Message = Unavailable, e.Message+": see `coracle status`"
 		} else if key := e.Metadata["key"]; key != "" && !strings.Contains(e.Message, `"`+key) {
-			e.Message += `, at the key "` + key + `"` // Nodes before 0.6.0 name it only in the metadata.
+			e.Message += `, at the key "` + key + `"` // A check of reads names it only in the metadata.
 		}
 	}
 	if call.outlastsCancel {

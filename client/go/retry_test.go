@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -450,7 +451,8 @@ func TestAWatchWaitsOutOutagesButNotForItsFirstStream(t *testing.T) {
 			}
 		})
 	}
-	full := status.Error(codes.ResourceExhausted, "this node serves 10000 watches already: try another node")
+	info := &errdetails.ErrorInfo{Domain: "coracle", Reason: "OVERLOADED", Metadata: map[string]string{"limit": "WATCHES_MAX"}}
+	full := must(status.New(codes.ResourceExhausted, "full").WithDetails(info)).Err()
 	limited, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	watch := node.connect(t, coracle.Config{Timeout: time.Second}).Watch(limited, coracle.All(), coracle.WatchOptions{})

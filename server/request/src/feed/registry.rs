@@ -573,7 +573,6 @@ pub(super) fn check_count(watches: usize) -> Result<(), Fault> {
     if watches < WATCHES_MAX {
         return Ok(());
     }
-    // The Go client of release 0.5.0 knows this refusal by the words "watches already".
     let message = format!("this node serves {WATCHES_MAX} watches already: try another node");
     let fault = Fault::new(Reason::Overloaded, message).with(metadata::LIMIT, "WATCHES_MAX");
     Err(fault.with_retry_after(FULL_RETRY))
