@@ -1,9 +1,9 @@
 module coracle
 
-go 1.23.0
+go 1.25.0
 
 require (
 	github.com/zeebo/xxh3 v1.0.2
-	google.golang.org/grpc v1.75.1 // The last that builds with Go 1.23.
-	google.golang.org/protobuf v1.36.6
+	google.golang.org/grpc v1.82.1
+	google.golang.org/protobuf v1.36.11
 )
