@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import arrange
 import elf
 import source
 import toolchain
-from host import CACHE, CHECKOUT, Failure, expect, install, run, say, scratch_directory
+from host import CACHE, Failure, expect, install, run, say, scratch_directory
 
 FEATURES = ("cloud", "jemalloc", "otlp")
 PROGRAM = CACHE / "programs" / "checkout"
@@ -131,13 +130,10 @@ def _cargo_build(tree: Path, revision: str, *targets: str, verb: str = "build") 
         os.environ.pop(name, None)
     env = toolchain.environment()
     run("cargo", "fetch", "--locked", "--quiet", cwd=tree, live=True)
-    # Release 0.1.0 has no such script, and the same RocksDB as its successor.
     script = tree / "storage/build-rocksdb"
-    script = script if script.exists() else CHECKOUT / "storage/build-rocksdb"
     env |= _rocksdb_variables(run("bash", script, CACHE, env=env, live=True).strip())
     env |= {"CARGO_TARGET_DIR": str(CACHE / "target"), "CORACLE_GIT": revision}
-    known = tomllib.loads((tree / "cli/Cargo.toml").read_text())["features"]
-    features = ",".join(f"coracle-cli/{name}" for name in FEATURES if name in known)
+    features = ",".join(f"coracle-cli/{name}" for name in FEATURES)
     cargo = ["cargo", verb, "--release", "--locked", "--keep-going", "-p", "coracle-cli"]
     run(*cargo, "--features", features, *targets, cwd=tree, env=env, live=True)
     return CACHE / "target/release"

@@ -60,9 +60,7 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
         add_program(program, installed)
 
     for unit in UNITS:
-        # The sources of an earlier release have fewer units.
-        for file in tree.glob(f"deploy/{Path(unit).name}"):
-            write(prefix / unit, file.read_text())
+        write(prefix / unit, (tree / "deploy" / Path(unit).name).read_text())
     write(prefix / "share/coracle/coracle.toml", (tree / "deploy/coracle.toml").read_text())
     for file in tree.glob("deploy/monitoring/*"):
         write(prefix / "share/coracle/monitoring" / file.name, file.read_text())
