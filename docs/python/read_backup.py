@@ -104,7 +104,7 @@ def read_key(path: Path) -> bytes:
     with reading(path), path.open("rb") as file:
         key = file.read(1024)
         if len(key) != 32:
-            encoding = "utf-16" if key.startswith(b"\xff\xfe") else "utf-8-sig"
+            encoding = "utf-16" if key[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
             text = key.decode(encoding, "replace").strip()
             standard = text.replace("-", "+").replace("_", "/").removesuffix("=") + "="
             key = bytes.fromhex(text) if len(text) == 64 else binary(standard)

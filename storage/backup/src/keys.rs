@@ -33,7 +33,9 @@ impl Key {
 
     /// Returns the bytes of the key in such a file. Keys of data directories have the same form.
     pub fn parse_secret(file_bytes: &[u8]) -> Result<[u8; KEY_BYTES], Error> {
-        let secret = file_bytes.try_into().ok().or_else(|| decode(text_of(file_bytes)?.trim()));
+        // A byte order mark selects UTF-16, which Windows PowerShell's `>` writes.
+        let (text, ..) = encoding_rs::UTF_8.decode(file_bytes);
+        let secret = file_bytes.try_into().ok().or_else(|| decode(text.trim()));
         secret.ok_or_else(|| {
             Error::Invalid(format!(
                 "a key file holds 64 hex digits, 32 bytes in base64, or exactly 32 raw bytes; this \
@@ -128,16 +130,6 @@ fn derive(secret: &[u8], salt: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
         .and_then(|output| output.fill(&mut derived))
         .expect("HKDF-SHA256 can produce 32 bytes");
     derived
-}
-
-/// Decodes UTF-8, or the UTF-16 that Windows PowerShell's `>` writes.
-fn text_of(bytes: &[u8]) -> Option<String> {
-    if let Some(utf16) = bytes.strip_prefix(b"\xff\xfe") {
-        let (units, odd) = utf16.as_chunks::<2>();
-        let units: Vec<u16> = units.iter().copied().map(u16::from_le_bytes).collect();
-        return String::from_utf16(&units).ok().filter(|_| odd.is_empty());
-    }
-    String::from_utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes).to_vec()).ok()
 }
 
 /// Decodes hex, or base64 in either alphabet and with optional padding.
