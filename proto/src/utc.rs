@@ -4,15 +4,10 @@ use time::{Date, Month, UtcDateTime};
 
 use crate::units::DAY_MS;
 
-/// Length of 400 years, after which the calendar repeats.
-const ERA_MS: u64 = 146_097 * DAY_MS;
-
-/// Returns the year, month and day of any time.
+/// Returns the year, month and day. An expiry or a damaged record beyond 9999 gets that year's end.
 pub fn calendar_day(ms: u64) -> (u64, u64, u64) {
-    // The library ends with the year 9999, but an expiry or a damaged record can lie beyond it.
-    let in_first_era = UtcDateTime::from_unix_timestamp((ms % ERA_MS / 1_000) as i64);
-    let (year, month, day) = in_first_era.expect("it is before 2370").to_calendar_date();
-    (ms / ERA_MS * 400 + year as u64, month as u64, u64::from(day))
+    let time = UtcDateTime::from_unix_timestamp((ms / 1_000) as i64).unwrap_or(UtcDateTime::MAX);
+    (time.year() as u64, time.month() as u64, u64::from(time.day()))
 }
 
 /// Returns the start of a day, or `None` unless it exists in the years 1970 to 9999.
@@ -55,8 +50,8 @@ mod tests {
         assert_eq!(date(1_798_761_599_000), "2026-12-31");
         assert_eq!(timestamp(1_798_761_599_999), "2026-12-31T23:59:59Z");
         assert_eq!(date(4_107_542_400_000), "2100-03-01");
-        assert_eq!(date(253_402_300_800_000), "10000-01-01");
-        assert_eq!(rfc3339(u64::MAX), "584556019-04-03T14:25:51.615Z");
+        assert_eq!(date(253_402_300_800_000), "9999-12-31");
+        assert_eq!(rfc3339(u64::MAX), "9999-12-31T14:25:51.615Z");
     }
 
     #[test]
