@@ -5,7 +5,6 @@ mod credentials;
 mod roles;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -113,10 +112,8 @@ pub struct EnvVars {
     pub context: Option<String>,
     /// `CORACLE_CREDENTIALS`, `CORACLE_TOKEN_FILE` and `CORACLE_TOKEN`.
     pub auth: Auth,
-    /// `XDG_CONFIG_HOME`.
-    pub config_home: Option<OsString>,
-    /// `HOME`.
-    pub home: Option<OsString>,
+    /// `XDG_CONFIG_HOME`, or else `.config` in `HOME`.
+    pub config_dir: Option<PathBuf>,
     /// A variable that would select the cluster, but is empty.
     pub empty_cluster: Option<&'static str>,
     /// A variable that would select the credentials, but is empty.
@@ -128,6 +125,7 @@ impl EnvVars {
     pub fn read() -> EnvVars {
         let os = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name: &str| os(name).and_then(|value| value.into_string().ok());
+        let path = |name: &str| os(name).map(PathBuf::from);
         let is_empty = |name: &&str| std::env::var_os(name).is_some_and(|value| value.is_empty());
         let auth_names = ["CORACLE_CREDENTIALS", "CORACLE_TOKEN_FILE", "CORACLE_TOKEN"];
         EnvVars {
@@ -136,27 +134,22 @@ impl EnvVars {
             endpoints: text("CORACLE_ENDPOINTS"),
             context: text("CORACLE_CONTEXT"),
             auth: Auth {
-                credentials: os("CORACLE_CREDENTIALS").map(PathBuf::from),
-                token_file: os("CORACLE_TOKEN_FILE").map(PathBuf::from),
+                credentials: path("CORACLE_CREDENTIALS"),
+                token_file: path("CORACLE_TOKEN_FILE"),
                 // A damaged token must be refused, not ignored in favour of a certificate.
                 token: os("CORACLE_TOKEN").map(|token| Secret(token.to_string_lossy().into())),
                 ..Auth::default()
             },
-            config_home: os("XDG_CONFIG_HOME"),
-            home: os("HOME"),
+            config_dir: path("XDG_CONFIG_HOME").or_else(|| Some(path("HOME")?.join(".config"))),
         }
     }
 
     /// Returns the path of the contexts file.
     pub fn path(&self) -> Result<PathBuf, Failure> {
-        let base = match (&self.config_home, &self.home) {
-            (Some(config), _) => PathBuf::from(config),
-            (None, Some(home)) => Path::new(home).join(".config"),
-            (None, None) => {
-                return Err(Failure::failed("cannot locate the contexts file: HOME is not set")
-                    .next("set HOME or XDG_CONFIG_HOME, or pass --endpoints"));
-            }
-        };
+        let base = self.config_dir.as_ref().ok_or_else(|| {
+            Failure::failed("cannot locate the contexts file: HOME is not set")
+                .next("set HOME or XDG_CONFIG_HOME, or pass --endpoints")
+        })?;
         Ok(base.join("coracle").join("contexts.toml"))
     }
 }
@@ -554,7 +547,7 @@ mod tests {
     }
 
     fn environment(home: &Path) -> EnvVars {
-        EnvVars { home: Some(home.as_os_str().to_owned()), ..EnvVars::default() }
+        EnvVars { config_dir: Some(home.join(".config")), ..EnvVars::default() }
     }
 
     #[test]

@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn an_empty_variable_does_not_give_way_to_a_context() {
         let dir = tempfile::tempdir().unwrap();
-        let home = EnvVars { home: Some(dir.path().as_os_str().to_owned()), ..EnvVars::default() };
+        let home = EnvVars { config_dir: Some(dir.path().join(".config")), ..EnvVars::default() };
         let no_cluster = EnvVars { empty_cluster: Some("CORACLE_ENDPOINTS"), ..home.clone() };
         let no_token = EnvVars { empty_auth: Some("CORACLE_TOKEN"), ..home.clone() };
         assert_eq!(check_in(&no_cluster, "delete-range --yes"), Ok(Vec::new()));

@@ -1,12 +1,12 @@
 //! Prepares the folder into which the demo's nodes may write backups. It outlives the demo, so that
 //! another demo can restore from it.
 
-use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use coracle_backup::BucketUrl;
+use etcetera::base_strategy::{BaseStrategy, Xdg};
 
 use crate::backup::source::{parse_url, words};
 use crate::failure::Failure;
@@ -17,7 +17,7 @@ use crate::failure::Failure;
 /// folder is readable only by its owner. The default is not in the temporary directory, where
 /// another user could create it first.
 pub(super) fn prepare(dir: Option<&Path>) -> Result<BucketUrl, Failure> {
-    let default = || default_dir(std::env::var_os("XDG_DATA_HOME"), std::env::var_os("HOME"));
+    let default = || Some(Xdg::new().ok()?.data_dir().join("coracle/demo-backups"));
     let dir = dir.map(Path::to_owned).or_else(default);
     let dir = dir.ok_or_else(|| Failure::failed("HOME is not set"))?;
     let unusable = || {
@@ -55,25 +55,11 @@ pub(super) fn ring_instructions(url: &BucketUrl, ring: &str) -> [String; 2] {
     ]
 }
 
-fn default_dir(data_home: Option<OsString>, home: Option<OsString>) -> Option<PathBuf> {
-    let absolute = |dir: Option<OsString>| dir.map(PathBuf::from).filter(|dir| dir.is_absolute());
-    let base = absolute(data_home).or_else(|| Some(absolute(home)?.join(".local/share")))?;
-    Some(base.join("coracle/demo-backups"))
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-
-    #[test]
-    fn the_default_is_in_the_users_own_directory() {
-        let dir = |data: &str, home: &str| default_dir(Some(data.into()), Some(home.into()));
-        assert_eq!(dir("", "/h"), Some("/h/.local/share/coracle/demo-backups".into()));
-        assert_eq!(dir("/d", "/h"), Some("/d/coracle/demo-backups".into()));
-        assert_eq!(dir("relative", ""), None);
-    }
 
     #[test]
     fn a_new_folder_is_private_and_is_the_only_one_allowed() {
