@@ -75,9 +75,6 @@ func (config Config) Connect(ctx context.Context, seeds string) (*Client, error)
 	var addresses []string
 	for _, seed := range strings.Split(seeds, ",") {
 		seed = strings.TrimSpace(seed)
-		for _, scheme := range []string{"coracle://", "grpc://", "http://"} {
-			seed = strings.TrimPrefix(seed, scheme)
-		}
 		if _, _, err := net.SplitHostPort(seed); err != nil || strings.Contains(seed, "/") {
 			return nil, refusal(InvalidArgument, "the seed %q is not host:port", seed)
 		}

@@ -293,23 +293,17 @@ fn resolve_cluster(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     Ok(direct(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
 }
 
-/// Normalizes addresses to `host:port`. Accepts spaces after commas, a trailing comma, and URLs.
+/// Splits lists of `host:port`. Accepts spaces after commas, and a trailing comma.
 /// `origin` names their source in errors.
 pub fn addresses(inputs: &[String], origin: &str) -> Result<Vec<String>, Failure> {
     let mut addresses = Vec::new();
     for text in inputs.iter().flat_map(|text| text.split(',')).map(str::trim) {
-        let address = match text.split_once("://") {
-            None => text,
-            Some((scheme, rest)) if ["http", "grpc", "coracle"].contains(&scheme) => {
-                rest.trim_end_matches('/')
-            }
-            Some((scheme, _)) => {
-                let what = format!("{text:?} ({origin}): unsupported scheme {scheme}");
-                return Err(Failure::usage(what).next("use host:port, such as n1:7400"));
-            }
-        };
-        if !address.is_empty() {
-            addresses.push(address.to_owned());
+        if text.contains("://") {
+            let what = format!("{text:?} ({origin}) is a URL");
+            return Err(Failure::usage(what).next("use host:port, such as n1:7400"));
+        }
+        if !text.is_empty() {
+            addresses.push(text.to_owned());
         }
     }
     match addresses.is_empty() {
@@ -617,15 +611,11 @@ mod tests {
             addresses(&inputs, "--endpoints")
         };
         // The parser has already split the first case at its comma.
-        for inputs in [
-            ["n1:7400", " n2:7400"].as_slice(),
-            &["n1:7400, n2:7400,"],
-            &["http://n1:7400/", "grpc://n2:7400"],
-        ] {
+        for inputs in [["n1:7400", " n2:7400"].as_slice(), &["n1:7400, n2:7400,"]] {
             assert_eq!(read(inputs).unwrap(), ["n1:7400", "n2:7400"], "{inputs:?}");
         }
         assert_eq!(read(&["[::1]:7400"]).unwrap(), ["[::1]:7400"]);
-        for (inputs, named) in [("https://n1:7400", "https"), (" ,", "no address")] {
+        for (inputs, named) in [("http://n1:7400", "is a URL"), (" ,", "no address")] {
             let failure = read(&[inputs]).unwrap_err();
             assert_eq!(failure.exit, Exit::Usage);
             assert!(failure.what.contains(named) && failure.next.is_some(), "{failure:?}");
