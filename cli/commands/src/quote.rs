@@ -37,11 +37,7 @@ pub(crate) fn controls_display(char: char) -> bool {
 
 /// Formats printable text as one word of a shell command, in quotes if it needs them.
 pub fn shell_word(text: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-+=:/.,@%".contains(char);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", printable(text).replace('\'', r"'\''")),
-    }
+    shlex::try_quote(&printable(text)).expect("printable text has no NUL").into_owned()
 }
 
 #[cfg(test)]
@@ -57,11 +53,11 @@ mod tests {
     #[test]
     fn words_are_quoted_only_if_needed() {
         for (text, word) in [
-            ("jwt:k8s:sub=a/b", "jwt:k8s:sub=a/b"),
+            ("cert:a/b", "cert:a/b"),
             ("*", "'*'"),
             ("", "''"),
-            ("it's $HOME", r"'it'\''s $HOME'"),
-            ("\x1b", r"'\u{1b}'"),
+            ("it's $HOME", r#""it's "'$HOME'"#),
+            ("\x1b", r#""\\u{1b}""#),
         ] {
             assert_eq!(shell_word(text), word);
         }

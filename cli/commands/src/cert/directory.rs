@@ -9,6 +9,7 @@ use super::authority::{Authority, now};
 use super::pem::{PemFile, read_bytes};
 use crate::failure::Failure;
 use crate::files::{PRIVATE, replace_with_mode as replace};
+use crate::quote::shell_word;
 
 /// The CA with its key.
 pub(super) const CA: &str = "ca.pem";
@@ -86,15 +87,7 @@ pub(super) fn find_or_create(dir: &Path) -> String {
 fn command(dir: &Path, arguments: &str) -> String {
     match dir == Path::new(".") {
         true => format!("coracle cert {arguments}"),
-        false => format!("coracle cert {arguments} --dir {}", quoted(&dir.to_string_lossy())),
-    }
-}
-
-/// Quotes an argument for the shell, if it needs that.
-pub(super) fn quoted(text: &str) -> String {
-    match text.chars().all(|c| c.is_alphanumeric() || "-_./:@".contains(c)) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', "'\\''")),
+        false => format!("coracle cert {arguments} --dir {}", shell_word(&dir.to_string_lossy())),
     }
 }
 

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use coracle_proto::credentials::NODE_NAME;
 
 use super::authority::{Authority, Validity, hosts_of};
-use super::directory::{CA, Directory, NODE, TRUST, exists, is_reserved, quoted};
+use super::directory::{CA, Directory, NODE, TRUST, exists, is_reserved};
 use super::names;
 use super::pem::PemFile;
 use super::report::Report;
 use super::show::Kind;
 use crate::failure::Failure;
+use crate::quote::shell_word;
 
 /// Creates a CA and the nodes' credentials. Writes `node.pem` last, so that a CA without it marks
 /// an interrupted command, which this one completes.
@@ -88,7 +89,7 @@ pub(super) fn client(
 ) -> Result<Report, Failure> {
     let authority = dir.authority()?;
     names::check_client(name, authority.node_name())?;
-    let command = dir.command(&format!("client {} --out FILE", quoted(name)));
+    let command = dir.command(&format!("client {} --out FILE", shell_word(name)));
     let path = out.or_else(|| Some(dir.file(&format!("{}.pem", names::file_stem(name)?))));
     let path = path.ok_or_else(|| Failure::usage(format!("{name} gives no usable file name")));
     let path = path
@@ -98,12 +99,12 @@ pub(super) fn client(
     let mut report = Report::default();
     let days = report.days(validity, PemFile::read(&path).ok().as_ref().map(PemFile::first));
     let previous = report.renew(&path, &authority.new_client(name, days)?)?;
-    let file = quoted(&path.to_string_lossy());
+    let file = shell_word(&path.to_string_lossy());
     report.next.push(format!("give it to the client: coracle --credentials {file} …"));
     report.next.push(match previous {
         Some(previous) => revoke(&previous),
         None => {
-            let principal = quoted(&format!("cert:{name}"));
+            let principal = shell_word(&format!("cert:{name}"));
             format!("coracle access grant read,write KEYSPACE --to {principal}")
         }
     });
@@ -130,6 +131,6 @@ pub(super) fn copy_to_nodes(dir: &Directory) -> String {
 }
 
 fn revoke(previous: &Path) -> String {
-    let previous = quoted(&previous.to_string_lossy());
+    let previous = shell_word(&previous.to_string_lossy());
     format!("once the old file is out of use: coracle cert revoke {previous}")
 }

@@ -80,7 +80,7 @@ mod tests {
             ("systemctl start coracle", "systemctl start coracle"),
             ("", ""),
         ] {
-            let flags = "--endpoints a:1,b:1 --credentials 'my key.pem'";
+            let flags = "--endpoints 'a:1,b:1' --credentials 'my key.pem'";
             assert_eq!(with_flags(line, &global), expected.replace("FLAGS", flags));
         }
     }

@@ -48,7 +48,7 @@ async fn before_init(bench: &mut Fixture) {
     })
     .await;
     let diagnosis = diagnosis_with(bench, "not_initialized").await;
-    let command = diagnosis["findings"][0]["command"].as_str().unwrap();
+    let command = diagnosis["findings"][0]["command"].as_str().unwrap().replace('\'', "");
     // Without the endpoints, the command would go to the default address.
     assert!(command.ends_with(&format!("--endpoints {}", bench.endpoints())), "{command}");
     let args: Vec<&str> = command.split(' ').skip(1).chain(["--nodes=3", "--shards=2"]).collect();
