@@ -5,16 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_storage_env::Fs;
+use rustix::time::{ClockId, clock_gettime};
 
 use super::memory::read;
 
-/// Unit of the times in `/proc`. Linux fixes it at 100 Hz on x86-64 and Arm.
-const TICK_MS: u64 = 10;
-
-/// Returns the process's time in user and system mode, or `None` if it is unavailable. `fs` must be
-/// the real file system, because this reads `/proc`.
+/// Returns the process's time in user and system mode, or `None` unless `fs` has `/proc`: a
+/// simulation must not read a real clock.
 pub fn cpu_time(fs: &dyn Fs) -> Option<Duration> {
-    used_time(&read(fs, Path::new("/proc/self/stat"))?)
+    let is_real = fs.exists(Path::new("/proc/self"));
+    is_real.then(|| clock_gettime(ClockId::ProcessCPUTime))?.try_into().ok()
 }
 
 /// Returns the thousandths of cores that affinity and cgroup quotas allow, or `None` if that is
@@ -58,13 +57,6 @@ fn waits(read: impl Fn(&str) -> Option<String>) -> CpuWaits {
     let (periods, throttled_periods) = throttling.unwrap_or_default();
     let pressure = Duration::from_micros(pressure_us.unwrap_or(0));
     CpuWaits { periods, throttled_periods, pressure }
-}
-
-/// `7 (name) S 1 …`. The name may contain anything; the times are fields 14 and 15.
-fn used_time(stat: &str) -> Option<Duration> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut ticks = || fields.next()?.parse::<u64>().ok();
-    Some(Duration::from_millis((ticks()? + ticks()?) * TICK_MS))
 }
 
 /// Takes the lowest limit, including those of the cgroup's ancestors.
@@ -121,13 +113,6 @@ mod tests {
     use coracle_storage_env::fs::faulty::FaultyFs;
 
     use super::*;
-
-    #[test]
-    fn times_follow_a_name_with_parentheses() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 0 0 120 35 8 9 20 0 4 0 555";
-        assert_eq!(used_time(stat), Some(Duration::from_millis(1_550)));
-        assert_eq!(used_time("7 (a) S 1"), None);
-    }
 
     #[test]
     fn the_lowest_limit_applies() {
