@@ -20,9 +20,10 @@ const TIME_UNITS: [(&str, u64); 5] =
 pub fn size_in_bytes(text: &str) -> Option<u64> {
     let text = text.trim().replace(char::is_whitespace, " ");
     let ByteSize(bytes) = text.parse().ok()?;
-    // The library saturates, and would read `1.5` as one byte.
-    let is_exact = text.trim_end_matches(['B', ' ']).parse::<u64>().is_ok();
-    (is_exact || (bytes < u64::MAX && text.ends_with(char::is_alphabetic))).then_some(bytes)
+    // The library saturates, and would read `1.5` and `1.5B` as one byte.
+    let amount = text.trim_end_matches(['B', 'b', ' ']);
+    let is_exact = amount.parse::<u64>().is_ok();
+    (is_exact || (bytes < u64::MAX && amount.ends_with(char::is_alphabetic))).then_some(bytes)
 }
 
 /// Parses a size above zero.
@@ -173,7 +174,7 @@ mod tests {
         assert_eq!(parse_size("16777215TiB"), Ok(16_777_215 << 40));
         assert_eq!(parse_size("18446744073709551615B"), Ok(u64::MAX));
         assert_eq!(size_in_bytes("0B"), Some(0));
-        for wrong in ["", "0", "KiB", "1.5", "-1", "16777216TiB", "18446744073709551616"] {
+        for wrong in ["", "0", "KiB", "1.5", "1.5B", "-1", "16777216TiB", "18446744073709551616"] {
             assert!(parse_size(wrong).is_err(), "{wrong}");
         }
     }
