@@ -85,34 +85,26 @@
 {{- end -}}
 {{- end -}}
 
-{{/* Takes a setting's name, its value, and what settings.toml says that it allows. */}}
+{{/*
+Takes a setting's name, its value, and what settings.toml says that it allows. Sizes and durations
+are left to the node, which has their parser.
+*/}}
 {{- define "coracle.checkSetting" -}}
 {{- $name := index . 0 -}}
 {{- $value := index . 1 -}}
 {{- $allowed := index . 2 | splitList "\n" | first | trimSuffix "." -}}
 {{- $text := kindIs "float64" $value | ternary (int64 $value) $value | toString -}}
-{{- $units := get (dict
-  "size" (dict "B" 1 "KiB" 1024 "MiB" 1048576 "GiB" 1073741824 "TiB" 1099511627776)
-  "duration" (dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000)
-  "whole number" (dict "" 1)
-) (splitList " from " $allowed | first | trimPrefix "a ") -}}
 {{- if eq $allowed "true or false" -}}
   {{- if not (has $text (list "true" "false")) -}}
     {{- fail (printf "%s is %s. Write true or false" $name $text) -}}
   {{- end -}}
 {{- else if kindIs "bool" $value -}}
   {{- fail (printf "%s is %s, which is how YAML reads on, off, yes and no. Put the word in quotes" $name $text) -}}
-{{- else if $units -}}
-  {{- /* The value, the minimum and the maximum. An unknown unit makes the value too small. */ -}}
-  {{- $amounts := list -}}
-  {{- range prepend (regexFindAll "[0-9]+[A-Za-z]*" $allowed 2) (nospace $text | replace "_" "") -}}
-    {{- $number := regexFind "^[0-9]+" . -}}
-    {{- $factor := get $units (trimPrefix $number .) -}}
-    {{- $amounts = append $amounts (and $number $factor | empty | ternary -1.0 (mulf (atoi $number) $factor)) -}}
-  {{- end -}}
-  {{- if or (lt (index $amounts 0) (index $amounts 1)) (gt (index $amounts 0) (index $amounts 2)) -}}
-    {{- $hint := hasKey $units "" | ternary "" (print ", as a whole number with one of the units " (keys $units | sortAlpha | join ", ")) -}}
-    {{- fail (printf "%s is %s. Write %s%s" $name $text $allowed $hint) -}}
+{{- else if hasPrefix "a whole number from " $allowed -}}
+  {{- $bounds := regexFindAll "[0-9]+" $allowed 2 -}}
+  {{- $digits := nospace $text | replace "_" "" -}}
+  {{- if or (not (regexMatch "^[0-9]+$" $digits)) (lt (float64 $digits) (first $bounds | float64)) (gt (float64 $digits) (last $bounds | float64)) -}}
+    {{- fail (printf "%s is %s. Write %s" $name $text $allowed) -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}
