@@ -46,7 +46,7 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, options Keyspa
 func (c *Client) CreateKeyspaceIn(ctx context.Context, ring, name string, options KeyspaceOptions) (*Client, error) {
 	request := &v1.CreateKeyspaceRequest{Name: name, Ring: ring, HistoryMs: millis(options.History)}
 	if ring != "" && ring != defaultRing {
-		// An older node would ignore the field.
+		// This gives NotFound, where the node would answer InvalidArgument.
 		isFound, err := c.cluster.find(ctx, func(r *routes) bool {
 			return slices.ContainsFunc(r.Rings, func(it *v1.Ring) bool { return it.Name == ring })
 		})
