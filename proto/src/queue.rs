@@ -1,5 +1,5 @@
 //! Decides what the calls of a queue write. Pure: the queue's leader uses it, and so do the client's
-//! fake cluster and its workers on older servers.
+//! fake cluster and the moves that it makes itself.
 //!
 //! A task is a key that begins with its due time. A take moves it to the end of its lease, so the
 //! task of a dead worker comes due by itself. Every move is conditional on the key's version.

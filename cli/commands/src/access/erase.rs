@@ -103,7 +103,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
         return Ok(());
     }
     let nodes = node_names(&view.unreached_nodes);
-    let what = format!("the values may stay longer on {nodes}: unreachable, or too old to forget");
+    let what = format!("the values may stay longer on {nodes}: unreachable,");
     Err(Failure::new(Exit::Unhealthy, what).next(
         "start or upgrade these nodes and rerun the command; wipe a disk only after \
          `coracle node gone` has accepted its node",

@@ -151,7 +151,7 @@ enum InitBlocker {
         wanted: u32,
         endpoint: String,
         peer_address: String,
-        /// The discovered peers. Empty if the contacted node runs the first release.
+        /// The discovered peers.
         others: Vec<String>,
     },
     /// All nodes are discovered, but some shards have no leader yet.

@@ -53,7 +53,7 @@ impl SharedRead {
     }
 }
 
-/// Asks for the shared read. Returns `None` if it fails, or the other node predates 0.5.0.
+/// Asks for the shared read. Returns `None` if it fails.
 pub(super) async fn ask(
     peers: &FeedPeers,
     records: &Keyspace,
