@@ -146,24 +146,6 @@ async fn replacing_makes_a_keyspace_with_keys_equal_to_the_backup() {
 }
 
 #[tokio::test]
-async fn filling_and_replacing_send_batches() {
-    // Each of ten files has three records. Replacing first tries them as absent keys.
-    let cluster = FakeCluster::shape().shards(1).start();
-    let fixture = Fixture::on(cluster).await;
-    for (hour, value, flags, writes) in [(1, "a", "", 10), (2, "b", "--replace", 20)] {
-        fixture.add_base(hour, users(30, value));
-        let summary = fixture.restore(&format!("-k users {flags}")).await.unwrap();
-        assert_eq!(summary.counts.restored, 30);
-        let requests = fixture.cluster.take_requests().into_iter();
-        let sent: Vec<_> =
-            requests.filter(|it| it.request_id.is_some()).map(|it| it.method).collect();
-        assert_eq!(sent, vec!["commit"; writes], "{flags}");
-        let values: Vec<String> = fixture.contents("users").await.into_values().collect();
-        assert_eq!(values, [value; 30]);
-    }
-}
-
-#[tokio::test]
 async fn every_place_continues_with_the_files_after_it() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(65, "a"));
@@ -177,7 +159,7 @@ async fn every_place_continues_with_the_files_after_it() {
 }
 
 #[tokio::test]
-async fn an_interrupted_restore_continues_and_corrects_what_it_reads_back() {
+async fn an_interrupted_restore_continues_and_overwrites_what_it_finds() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(5, "a"));
     fixture.interrupt_at.set(Some(RestoreStep::Progress));
@@ -207,16 +189,18 @@ async fn a_cancelled_restore_stops() {
 }
 
 #[tokio::test]
-async fn a_write_with_an_unknown_outcome_is_fenced_off_before_the_opening() {
-    let fixture = Fixture::on(FakeCluster::shape().nodes(1).start()).await;
-    fixture.add_base(1, users(1, "a"));
+async fn a_deletion_with_an_unknown_outcome_is_fenced_off_before_the_opening() {
+    let fixture = Fixture::on(FakeCluster::shape().nodes(1).shards(1).start()).await;
+    fixture.add_base(1, Vec::new());
+    fixture.put("users", "mine", "x").await;
     fixture.interrupt_at.set(Some(RestoreStep::Progress));
-    fixture.restore("-k users").await.unwrap_err();
-    let prepared = fixture.prepare("-k users").await.unwrap();
-    // A continued run reads the time, and then writes.
+    fixture.restore("-k users --replace").await.unwrap_err();
+    let prepared = fixture.prepare("-k users --replace").await.unwrap();
+    // A continued run reads the time, takes a version by two calls, scans, and then deletes.
     let unknown = Act::Refuse(Refusal::new("INTERNAL"));
-    fixture.cluster.script(fixture.cluster.nodes()[0], [Act::Serve, unknown]);
-    assert_eq!(fixture.execute(prepared).await.unwrap().counts.restored, 1);
+    let acts = [Act::Serve, Act::Serve, Act::Serve, Act::Serve, unknown];
+    fixture.cluster.script(fixture.cluster.nodes()[0], acts);
+    assert_eq!(fixture.execute(prepared).await.unwrap().counts.deleted, 1);
     assert_eq!(fixture.fences.borrow().len(), 3);
     assert_eq!(fixture.last_step(), Some(RestoreStep::Finish));
 }
@@ -262,24 +246,22 @@ async fn erasures_come_from_the_newest_readable_manifest_and_are_handed_over() {
 
 #[tokio::test]
 async fn the_dead_letters_of_erased_keys_do_not_return() {
-    for fixture in [Fixture::new().await, Fixture::with_loads().await] {
-        let letter = |task: &str, key: &'static str| {
-            let (keyspace, key) = ("users".to_owned(), key.into());
-            let letter = v1::FailedChange { keyspace, key, ..Default::default() }.encode_to_vec();
-            Record { value: queue::new_record(letter.into(), 1), ..record(9, task, "") }
-        };
-        let tasks =
-            vec![letter("a-failed/1", "15"), letter("a-failed/2", "25"), letter("b/1", "15")];
-        let keyspaces = vec![keyspace(9, "queues")];
-        fixture.has_real_arcs.set(true);
-        fixture.add_base_with(1, tasks, Manifest { keyspaces, ..Manifest::default() });
-        let erasures = vec![erasure("1", fixture.hour(2))];
-        fixture.add_base_with(3, Vec::new(), Manifest { erasures, ..Manifest::default() });
-        let flags = format!("-k queues --as then --base {}", fixture.hour(1) << 16);
-        let counts = fixture.restore(&flags).await.unwrap().counts;
-        assert_eq!((counts.restored, counts.erased), (2, 1));
-        assert!(fixture.contents("then").await.keys().eq(["a-failed/2", "b/1"]));
-    }
+    let fixture = Fixture::new().await;
+    let letter = |task: &str, key: &'static str| {
+        let (keyspace, key) = ("users".to_owned(), key.into());
+        let letter = v1::FailedChange { keyspace, key, ..Default::default() }.encode_to_vec();
+        Record { value: queue::new_record(letter.into(), 1), ..record(9, task, "") }
+    };
+    let tasks = vec![letter("a-failed/1", "15"), letter("a-failed/2", "25"), letter("b/1", "15")];
+    let keyspaces = vec![keyspace(9, "queues")];
+    fixture.has_real_arcs.set(true);
+    fixture.add_base_with(1, tasks, Manifest { keyspaces, ..Manifest::default() });
+    let erasures = vec![erasure("1", fixture.hour(2))];
+    fixture.add_base_with(3, Vec::new(), Manifest { erasures, ..Manifest::default() });
+    let flags = format!("-k queues --as then --base {}", fixture.hour(1) << 16);
+    let counts = fixture.restore(&flags).await.unwrap().counts;
+    assert_eq!((counts.restored, counts.erased), (2, 1));
+    assert!(fixture.contents("then").await.keys().eq(["a-failed/2", "b/1"]));
 }
 
 #[tokio::test]

@@ -34,8 +34,6 @@ pub(super) struct Script {
     pub(super) is_unable: bool,
     /// The nodes' keys.
     pub(super) keys: Keys,
-    /// The expiry of the latest imported record, which its write lacks.
-    pub(super) expires_at_ms: u64,
     /// Each fails one load of the file whose name contains the text.
     pub(super) failures: Vec<(String, Error)>,
     /// The loads that nodes were asked for, except checks, each after the node's address.
@@ -121,11 +119,14 @@ impl Cluster for FakeLoads {
                     continue;
                 }
                 *known = request.position;
-                self.script.lock().unwrap().expires_at_ms = record.expires_at_ms;
-                if record.deleted {
+                let now_ms = keyspace.server_time_ms().unwrap();
+                if record.deleted || (1..=now_ms).contains(&record.expires_at_ms) {
                     keyspace.delete(record.key).await?;
-                } else {
+                } else if record.expires_at_ms == 0 {
                     keyspace.put(record.key, record.value).await?;
+                } else {
+                    let ttl = Duration::from_millis(record.expires_at_ms - now_ms);
+                    keyspace.put(record.key, record.value).ttl(ttl).await?;
                 }
             }
             Ok(())

@@ -78,8 +78,7 @@ pub(super) struct Fixture {
     pub(super) begun: Cell<u64>,
     /// Whether the next bases place records by their positions, instead of in turn.
     pub(super) has_real_arcs: Cell<bool>,
-    /// `None` makes the command write each record itself, as under a very low rate.
-    pub(super) loads: Option<Arc<FakeLoads>>,
+    loads: Arc<FakeLoads>,
     interrupt: Notify,
 }
 
@@ -137,9 +136,11 @@ impl Fixture {
         let client = cluster.client().await;
         client.get("time").await.unwrap();
         let buckets = MemoryBuckets::default();
+        let bucket = buckets.open(&BucketUrl::parse(URL).unwrap()).unwrap();
         Fixture {
             now_ms: client.keyspace("default").server_time_ms().unwrap(),
-            bucket: buckets.open(&BucketUrl::parse(URL).unwrap()).unwrap(),
+            loads: Arc::new(FakeLoads::new(&cluster, &client, bucket.clone()).await),
+            bucket,
             cluster,
             client,
             buckets,
@@ -156,19 +157,12 @@ impl Fixture {
             is_cancelled: Cell::default(),
             begun: Cell::default(),
             has_real_arcs: Cell::default(),
-            loads: None,
             interrupt: Notify::new(),
         }
     }
 
-    pub(super) async fn with_loads() -> Fixture {
-        let fixture = Fixture::new().await;
-        let loads = FakeLoads::new(&fixture.cluster, &fixture.client, fixture.bucket.clone()).await;
-        Fixture { loads: Some(Arc::new(loads)), ..fixture }
-    }
-
     pub(super) fn script(&self) -> MutexGuard<'_, Script> {
-        self.loads.as_ref().unwrap().script.lock().unwrap()
+        self.loads.script.lock().unwrap()
     }
 
     /// Returns the time of an hour of the previous day.
@@ -372,12 +366,8 @@ impl Control for Fixture {
         Ok(())
     }
 
-    fn has_loads(&self) -> bool {
-        self.loads.is_some()
-    }
-
     fn cluster(&self) -> Arc<dyn Cluster> {
-        self.loads.clone().unwrap()
+        self.loads.clone()
     }
 
     async fn restore_version(&self, _keyspace_id: u32, fence: u64) -> Result<u64, Failure> {

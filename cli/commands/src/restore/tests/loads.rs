@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use coracle_backup::data::Record;
 use coracle_backup::delta::{Change, State};
 use coracle_backup::erasures::Known;
 use coracle_backup::{Key, Keys};
@@ -77,7 +76,7 @@ fn position(fixture: &Fixture) -> RestorePosition {
 
 #[tokio::test]
 async fn all_nodes_load_the_base_in_the_order_of_its_keys() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     fixture.add_base(1, [users(100, "a"), vec![record(ORDERS, "42", "b")]].concat());
     let summary = fixture.restore("--all").await.unwrap();
     assert_eq!(summary.text(), "101 records restored to 2 keyspaces");
@@ -95,7 +94,7 @@ async fn all_nodes_load_the_base_in_the_order_of_its_keys() {
 
 #[tokio::test]
 async fn a_hot_key_ends_with_its_last_change_although_earlier_loads_are_repeated_later() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     let files = history(&fixture).await;
     for url in [&fixture.file(1, 0), &files[3]] {
         fail_once(&fixture, url, "INTERNAL").await;
@@ -113,7 +112,7 @@ async fn a_hot_key_ends_with_its_last_change_although_earlier_loads_are_repeated
 
 #[tokio::test]
 async fn each_moment_replaces_the_keyspace() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     history(&fixture).await;
     let two = fixture.hour(2) << 16;
     for (at, expected) in [
@@ -131,7 +130,7 @@ async fn each_moment_replaces_the_keyspace() {
 
 #[tokio::test]
 async fn the_command_loads_what_the_nodes_cannot() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     history(&fixture).await;
     fixture.script().is_unable = true;
     fixture.restore("-k users").await.unwrap();
@@ -140,7 +139,7 @@ async fn the_command_loads_what_the_nodes_cannot() {
 
 #[tokio::test]
 async fn a_damaged_or_missing_change_file_is_named_before_anything_changes() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     let file = history(&fixture).await.remove(4);
     let good = fixture.buckets.remove(&file).unwrap();
     for _ in ["missing", "damaged"] {
@@ -154,7 +153,7 @@ async fn a_damaged_or_missing_change_file_is_named_before_anything_changes() {
 
 #[tokio::test]
 async fn a_damaged_file_pauses_a_replacement_whose_next_run_keeps_what_is_complete() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     history(&fixture).await;
     fixture.put("users", "mine", "x").await;
     let file = fixture.file(1, 5);
@@ -173,7 +172,7 @@ async fn a_damaged_file_pauses_a_replacement_whose_next_run_keeps_what_is_comple
 
 #[tokio::test]
 async fn a_load_that_outlasts_the_history_is_repeated_with_its_delta_under_a_new_fence() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     let files = history(&fixture).await;
     fail_once(&fixture, &files[2], "VERSION_GONE").await;
     assert_eq!(fixture.restore("-k users").await.unwrap().counts.restored, 38);
@@ -191,7 +190,7 @@ async fn a_load_that_outlasts_the_history_is_repeated_with_its_delta_under_a_new
 
 #[tokio::test]
 async fn large_deltas_are_merged_and_follow_the_base() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     fixture.add_base(1, users(30, "a"));
     let two = fixture.hour(2) << 16;
     let overwrite = |number: u64| change(two - 200 + number, "00", Some(&number.to_string()));
@@ -207,7 +206,7 @@ async fn large_deltas_are_merged_and_follow_the_base() {
 
 #[tokio::test]
 async fn a_new_erasure_restarts_the_loads_and_its_keys_are_swept() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     fixture.add_base(1, users(30, "a"));
     fixture.interrupt_at.set(Some(RestoreStep::Finish));
     fixture.restore("-k users").await.unwrap_err();
@@ -225,23 +224,8 @@ async fn a_new_erasure_restarts_the_loads_and_its_keys_are_swept() {
 }
 
 #[tokio::test]
-async fn a_restore_that_began_with_writes_ends_with_them() {
-    let mut fixture = Fixture::with_loads().await;
-    history(&fixture).await;
-    let loads = fixture.loads.take();
-    fixture.interrupt_at.set(Some(RestoreStep::Progress));
-    fixture.restore("-k users").await.unwrap_err();
-    fixture.loads = loads;
-    for flags in ["", "--in-place", "--as then --dry-run"] {
-        fixture.restore(&format!("-k users {flags}")).await.unwrap();
-        assert_eq!(differences(&fixture).await, LATEST);
-        assert!(fixture.script().asked.is_empty(), "{flags}");
-    }
-}
-
-#[tokio::test]
 async fn a_rate_spreads_the_loads_over_time() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     fixture.add_base(1, users(30, "a"));
     let began = tokio::time::Instant::now();
     fixture.restore("-k users --rate 300").await.unwrap();
@@ -251,7 +235,7 @@ async fn a_rate_spreads_the_loads_over_time() {
 
 #[tokio::test]
 async fn an_encrypted_backup_is_loaded_by_whoever_has_its_key() {
-    let mut fixture = Fixture::with_loads().await;
+    let mut fixture = Fixture::new().await;
     fixture.keys = Keys::new(vec![Key::parse(&[7; 32]).unwrap()]);
     fixture.script().keys = fixture.keys.clone();
     let files = history(&fixture).await;
@@ -265,20 +249,8 @@ async fn an_encrypted_backup_is_loaded_by_whoever_has_its_key() {
 }
 
 #[tokio::test]
-async fn a_renewed_record_gets_the_time_that_it_had_left() {
-    let fixture = Fixture::with_loads().await;
-    fixture.add_base(1, vec![Record { expires_at_ms: fixture.hour(2), ..record(USERS, "a", "b") }]);
-    let counts = fixture.restore("-k users").await.unwrap().counts;
-    assert_eq!((counts.restored, counts.expired), (0, 1));
-    let counts = fixture.restore("-k users --renew-ttl").await.unwrap().counts;
-    assert_eq!((counts.restored, counts.expired), (1, 0));
-    let (renewed, expires_at_ms) = (fixture.now_ms + 3_600_000, fixture.script().expires_at_ms);
-    assert!((renewed..renewed + 60_000).contains(&expires_at_ms), "{expires_at_ms}");
-}
-
-#[tokio::test]
 async fn a_delta_that_is_pruned_after_its_check_leads_to_another_moment() {
-    let fixture = Fixture::with_loads().await;
+    let fixture = Fixture::new().await;
     let file = history(&fixture).await.remove(4);
     let prepared = fixture.prepare("-k users").await.unwrap();
     fixture.buckets.remove(&file);

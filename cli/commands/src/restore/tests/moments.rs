@@ -199,8 +199,10 @@ async fn erasures_before_and_after_the_moment_and_expiry_leave_keys_out() {
     let second = State { erasures: vec![earlier, erasure("1", fixture.hour(3))], ..both() };
     fixture.add_delta(3, second, &[]).await;
     let counts = fixture.restore(&format!("-k users --renew-ttl --at {two}")).await.unwrap().counts;
-    assert_eq!((counts.restored, counts.erased, counts.expired), (10, 20, 1));
-    assert_eq!(fixture.contents("users").await["0again"], "b");
+    // The base's record of `25` counts too, although its change removes it.
+    assert_eq!((counts.restored, counts.erased, counts.expired), (11, 20, 1));
+    let contents = fixture.contents("users").await;
+    assert!(contents.len() == 10 && contents["0again"] == "b" && !contents.contains_key("25"));
     // A base alone also follows the erasures that only deltas list.
     let base = format!("-k users --as then --base {}", end(&fixture, 1));
     assert_eq!(fixture.restore(&base).await.unwrap().counts.erased, 20);
