@@ -7,14 +7,13 @@
 //!   `replay`. Their versions ascend, so they may arrive in any order, or twice.
 //! - `copy` passes the records of `files` to `writer`, whose writes are conditional, so that a
 //!   repeated or late one is harmless. The deltas are merged with the base first, so each key is
-//!   written once. This serves restores in place, dry runs, and clusters that have no loads yet.
+//!   written once. This serves restores in place and dry runs.
 //!
 //! For `--exact` and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry
 //! over what refers to keyspaces by their ids, and `predecessor` retires the cluster that is replaced.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
-//! - A restore ends on the way on which it began.
-//! - A closed keyspace opens only after every record was read back and found equal.
+//! - A closed keyspace opens only after every load is complete.
 
 mod pacer;
 mod stop;

@@ -17,7 +17,7 @@ use super::values::Encoding;
         coracle restore s3://b/prod/main -k users --prefix order/ --in-place --dry-run\n  \
         coracle restore s3://b/prod/main -k users --in-place --at '10m ago'\n\n\
         Without --in-place or --replace, the keyspaces must be empty or missing. Unless in place,\n\
-        they are closed until every record has been written and read back. If a restore stops,\n\
+        they are closed until every record has been written. If a restore stops,\n\
         the same command continues it. Without deltas, --at selects the last base up to that time."
 )]
 pub struct RestoreArgs {

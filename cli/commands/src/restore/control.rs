@@ -58,11 +58,6 @@ pub(super) trait Control {
     /// Records the progress or the end of a restore.
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop>;
 
-    /// Returns whether loads can fill a closed keyspace. Only tests of the other way say no.
-    fn has_loads(&self) -> bool {
-        true
-    }
-
     /// Returns the cluster that loads fill.
     fn cluster(&self) -> Arc<dyn Cluster>;
 

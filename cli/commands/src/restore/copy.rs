@@ -29,7 +29,7 @@ use super::writer::Writer;
 /// decides the order of the files: see `plan::ORDER_VERSION`.
 const FILES_IN_FLIGHT: usize = 8;
 
-/// Batches in progress for each file, so that one is written while another is read back.
+/// Batches in progress for each file, so that one is written while another is compared.
 const BATCHES_IN_FLIGHT: usize = 2;
 
 /// Maximum records of a batch: enough to make the reads of one shard worth a request.

@@ -11,7 +11,7 @@ use coracle_proto::limits::{CLOCK_BOUND, TTL_MAX};
 /// must not end early.
 const TTL_MARGIN_MS: u64 = 2 * CLOCK_BOUND.as_millis() as u64;
 
-/// How much later than in the backup a time to live may end. Beyond: the record is written again.
+/// How much later than in the backup a time to live may end. Beyond: the key counts as changed.
 const TTL_LATE_MAX_MS: u64 = 30_000;
 
 const TTL_MAX_MS: u64 = TTL_MAX.as_millis() as u64;
@@ -82,9 +82,9 @@ impl Expiry {
         Some(Duration::from_millis(TTL_MAX_MS.min(left_ms + TTL_MARGIN_MS)))
     }
 
-    /// Returns whether a record that was written at `written_ms` has expired by `now_ms`.
-    pub(super) fn has_passed(self, written_ms: u64, now_ms: u64) -> bool {
-        self.due_ms(written_ms).is_some_and(|due_ms| due_ms <= now_ms)
+    /// Returns whether it is too late to write the record.
+    pub(super) fn has_passed(self, now_ms: u64) -> bool {
+        matches!(self, Expiry::At(at_ms) if at_ms <= now_ms)
     }
 
     fn due_ms(self, written_ms: u64) -> Option<u64> {
@@ -111,34 +111,23 @@ impl Item {
     }
 
     /// Returns why the record must not exist, if so.
-    fn left_out(&self, written_ms: u64, now_ms: u64) -> Option<Fate> {
+    fn left_out(&self, now_ms: u64) -> Option<Fate> {
         match self.is_erased {
             true => Some(Fate::Erased),
-            false => self.expiry.has_passed(written_ms, now_ms).then_some(Fate::Expired),
+            false => self.expiry.has_passed(now_ms).then_some(Fate::Expired),
         }
     }
 }
 
-/// Decides for a closed keyspace, in which everything was written by this restore. `written_ms` is
-/// when the latest write of the key began.
-pub(super) fn closed(item: &Item, current: Option<&Entry>, written_ms: u64, now_ms: u64) -> Step {
-    match (current, item.left_out(written_ms, now_ms)) {
-        (Some(entry), _) if item.matches(entry) => Step::Done(Fate::Restored),
-        (Some(entry), Some(_)) => Step::Delete(entry.version),
-        (None, Some(fate)) => Step::Done(fate),
-        (_, None) => Step::Put(current.map(|entry| entry.version)),
-    }
-}
-
-/// Decides for an open keyspace. With `--exact`, `replace_up_to` is the version at which the
+/// Decides for one record. With `--exact`, `replace_up_to` is the version at which the
 /// restore began.
-pub(super) fn in_place(
+pub(super) fn step(
     item: &Item,
     current: Option<&Entry>,
     replace_up_to: Option<Version>,
     now_ms: u64,
 ) -> Step {
-    let left_out = item.left_out(now_ms, now_ms);
+    let left_out = item.left_out(now_ms);
     let Some(entry) = current else { return left_out.map_or(Step::Put(None), Step::Done) };
     match replace_up_to {
         _ if item.matches(entry) => Step::Done(Fate::Unchanged),
@@ -184,13 +173,9 @@ mod tests {
     #[test]
     fn a_time_to_live_is_never_early_and_at_most_30_s_late() {
         for expiry in [Expiry::At(NOW + 5_000), Expiry::After(5_000)] {
-            let step = |at_ms| closed(&item(expiry), Some(&entry("old", at_ms)), NOW, NOW);
-            for at_ms in [NOW + 5_000, NOW + 35_000] {
-                assert_eq!(step(Some(at_ms)), Step::Done(Fate::Restored));
-            }
-            for at_ms in [Some(NOW + 4_999), Some(NOW + 35_001), None] {
-                assert_eq!(step(at_ms), Step::Put(Some(WRITTEN)), "{at_ms:?}");
-            }
+            let fits = |at_ms| item(expiry).matches(&entry("old", at_ms));
+            assert!(fits(Some(NOW + 5_000)) && fits(Some(NOW + 35_000)));
+            assert!(!fits(Some(NOW + 4_999)) && !fits(Some(NOW + 35_001)) && !fits(None));
             assert_eq!(expiry.ttl(NOW), Some(Duration::from_secs(6)));
         }
         assert!(!item(Expiry::Never).matches(&entry("old", Some(u64::MAX))));
@@ -212,26 +197,11 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_keyspace_is_corrected_until_it_equals_the_backup() {
-        let live = item(Expiry::Never);
-        assert_eq!(closed(&live, None, NOW, NOW), Step::Put(None));
-        assert_eq!(closed(&live, Some(&entry("bad", None)), NOW, NOW), Step::Put(Some(WRITTEN)));
-        let erased = Item { is_erased: true, ..live };
-        assert_eq!(closed(&erased, Some(&entry("old", None)), NOW, NOW), Step::Delete(WRITTEN));
-        assert_eq!(closed(&erased, None, NOW, NOW), Step::Done(Fate::Erased));
-        let (expired, late) = (item(Expiry::At(NOW)), entry("old", Some(NOW + 40_000)));
-        assert_eq!(closed(&expired, Some(&late), NOW, NOW), Step::Delete(WRITTEN));
-        let renewed = item(Expiry::After(10));
-        assert_eq!(closed(&renewed, None, NOW, NOW + 9), Step::Put(None));
-        assert_eq!(closed(&renewed, None, NOW, NOW + 10), Step::Done(Fate::Expired));
-    }
-
-    #[test]
     fn in_place_replaces_only_what_is_older_than_an_exact_restore() {
         let (live, expired) = (item(Expiry::Never), item(Expiry::At(NOW)));
         let (same, other) = (entry("old", None), entry("new", None));
         let (after, before) = (Some(WRITTEN), Some(Version(WRITTEN.0 - 1)));
-        for (item, current, began, step) in [
+        for (item, current, began, expected) in [
             (&live, None, None, Step::Put(None)),
             (&live, Some(&same), after, Step::Done(Fate::Unchanged)),
             (&live, Some(&other), None, Step::Done(Fate::Changed)),
@@ -242,7 +212,7 @@ mod tests {
             (&expired, Some(&other), after, Step::Delete(WRITTEN)),
             (&expired, Some(&other), before, Step::Done(Fate::Kept)),
         ] {
-            assert_eq!(in_place(item, current, began, NOW), step, "{current:?}, {began:?}");
+            assert_eq!(step(item, current, began, NOW), expected, "{current:?}, {began:?}");
         }
     }
 }

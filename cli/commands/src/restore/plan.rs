@@ -74,6 +74,11 @@ pub(super) struct Options {
 }
 
 impl Options {
+    /// Returns whether the restore closes its keyspaces, and fills them by loads.
+    pub(super) fn closes(&self) -> bool {
+        self.mode == Mode::Closed && !self.dry_run
+    }
+
     /// Returns whether the keys that the backup lacks are deleted.
     pub(super) fn deletes_new_keys(&self) -> bool {
         self.mode == Mode::Exact || self.replace
@@ -119,8 +124,6 @@ pub(super) struct Plan {
     pub(super) moment: Moment,
     pub(super) ring: TargetRing,
     pub(super) environment: Environment,
-    /// Whether loads fill the keyspaces, instead of conditional writes.
-    pub(super) is_loaded: bool,
     /// Shared by the loaders of the check and of each attempt.
     pub(super) noted: Arc<Noted>,
     /// The selected changes since the base, if they are merged.
@@ -143,7 +146,6 @@ impl Plan {
             options,
             moment,
             environment: Environment::current(),
-            is_loaded: false,
             noted: Arc::default(),
             changes: None,
             replay: None,

@@ -36,7 +36,7 @@ pub(super) struct RestorePosition {
     pub(super) began: u64,
     /// Hash of the erasures that were applied to all complete files.
     pub(super) erasures: String,
-    /// All files before this place are complete: written and, unless in place, read back.
+    /// All files before this place are complete.
     pub(super) next: Cursor,
     /// Their number.
     pub(super) files: u64,
@@ -44,9 +44,7 @@ pub(super) struct RestorePosition {
     pub(super) bytes: u64,
     /// What became of their records.
     pub(super) counts: Counts,
-    /// Present if loads fill the keyspaces; `next` is then unused. A release without loads refuses
-    /// this field, and so cannot misread the others.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Present if loads fill the keyspaces; `next` is then unused.
     pub(super) loads: Option<LoadPosition>,
 }
 
@@ -59,7 +57,7 @@ pub(super) struct LoadPosition {
     /// The version of the pass's first load, which later runs keep; 0 before that. Once the pass is
     /// complete, exactly the keys that do not belong to the moment are older.
     pub(super) first_version: u64,
-    /// Whether an erasure has restarted the pass, so that such keys may exist without `--replace`.
+    /// Whether the pass was restarted, so that such keys may exist without `--replace`.
     pub(super) is_restarted: bool,
     /// Complete files of the base, in the order of [`crate::loads::base_files`].
     pub(super) base_files: u64,
@@ -105,7 +103,7 @@ impl Counts {
 }
 
 impl RestorePosition {
-    /// Returns to the first file, in order to apply other erasures.
+    /// Returns to the first file, with the hash of the erasures that apply from there.
     pub(super) fn restart(&mut self, erasures: String) {
         let restarted = |loads: LoadPosition| LoadPosition {
             merges: loads.merges,
@@ -138,16 +136,5 @@ mod tests {
         assert_eq!(RestorePosition::decode(&position.encode()).unwrap(), Some(position));
         assert_eq!(RestorePosition::decode(b"").unwrap(), None);
         assert!(RestorePosition::decode(b"{\"later\":1}").is_err());
-    }
-
-    #[test]
-    fn only_a_position_of_loads_has_a_field_that_release_0_5_refuses() {
-        let old = "{\"began\":0,\"erasures\":\"\",\"next\":{\"group\":0,\"file\":0},\"files\":0,\
-                   \"bytes\":0,\"counts\":{\"restored\":0,\"reverted\":0,\"deleted\":0,\
-                   \"unchanged\":0,\"changed\":0,\"kept\":0,\"expired\":0,\"erased\":0}}";
-        let mut position = RestorePosition::decode(old.as_bytes()).unwrap().unwrap();
-        assert_eq!((position.loads, position.encode()), (None, Bytes::from(old)));
-        position.loads = Some(LoadPosition::default());
-        assert!(String::from_utf8_lossy(&position.encode()).contains("\"loads\":{"));
     }
 }

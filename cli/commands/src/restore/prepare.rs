@@ -1,5 +1,5 @@
-//! Does all that precedes a restore's first change: chooses the moment and the way of its records,
-//! reads its deltas, collects the erasures, and checks that the keyspaces can take the records.
+//! Does all that precedes a restore's first change: chooses the moment, reads its deltas, collects
+//! the erasures, and checks that the keyspaces can take the records.
 
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ const SIZES_IN_FLIGHT: usize = 32;
 const REPLAYED_BASES_MAX: u64 = 4;
 
 /// Seconds that one file may take under `--rate`: half the history that a closed keyspace keeps for
-/// a load's version. Beyond: the restore uses conditional writes.
+/// a load's version. Beyond: the rate is refused.
 const LOAD_SECONDS_MAX: u64 = 1_800;
 
 /// A restore that the cluster would accept.
@@ -84,6 +84,7 @@ pub(super) async fn prepare(
         Some((mut plan, recorded)) => {
             let id = recorded.id;
             plan.ring.check(&rings, output)?;
+            check_rate(&plan)?;
             check_not_outdated(&plan, id, options, backup)?;
             let verb = if options.dry_run { "found" } else { "continuing" };
             output.note(&format!("{verb} unfinished restore {id} from {}", describe(&plan.moment)));
@@ -96,6 +97,7 @@ pub(super) async fn prepare(
         None => {
             let mut plan = choose(backup, &admin.cached_map().cluster_id, options, output).await?;
             plan.ring.check(&rings, output)?;
+            check_rate(&plan)?;
             let recorded = control.begin(&plan.request(true), &plan.ring).await?;
             if recorded.is_none() {
                 check_keyspaces(client, &plan).await?;
@@ -138,8 +140,7 @@ pub(super) async fn prepare(
     Ok(Prepared { plan: Arc::new(plan), erasures, keys: backup.keys.clone(), older, predecessor })
 }
 
-/// Chooses the way of the records, unless an earlier run has, and reads the plan's deltas, so that
-/// damage in them is found before anything changes.
+/// Reads the plan's deltas, so that damage in them is found before anything changes.
 async fn read_deltas(
     plan: &mut Plan,
     recorded: Option<Recorded>,
@@ -148,12 +149,7 @@ async fn read_deltas(
     output: &Output,
 ) -> Result<(), Failure> {
     let position = recorded.map(|it| it.decode_position()).transpose()?.flatten();
-    let may_load = plan.options.mode == Mode::Closed && !plan.options.dry_run;
-    plan.is_loaded = match &position {
-        Some(position) => may_load && position.loads.is_some(),
-        None => may_load && !is_too_slow_for_loads(plan) && control.has_loads(),
-    };
-    if plan.is_loaded && !plan.moment.is_base() {
+    if plan.options.closes() && !plan.moment.is_base() {
         match position.and_then(|position| position.loads) {
             Some(loads) if loads.merges => {}
             Some(_) => plan.replay = survey(plan, u64::MAX, output).await?,
@@ -172,10 +168,22 @@ async fn read_deltas(
     Ok(())
 }
 
-fn is_too_slow_for_loads(plan: &Plan) -> bool {
+/// Refuses a rate at which a load could outlast its version.
+fn check_rate(plan: &Plan) -> Result<(), Failure> {
     let all_max = plan.manifest().bytes().saturating_mul(REPLAYED_BASES_MAX);
-    let file_max = all_max.min(data::FULL_BYTES);
-    plan.options.bytes_per_second.is_some_and(|rate| file_max / rate.max(1) > LOAD_SECONDS_MAX)
+    let rate_min = all_max.min(data::FULL_BYTES) / LOAD_SECONDS_MAX;
+    let Options { mode, bytes_per_second, .. } = plan.options;
+    if mode != Mode::Closed || bytes_per_second.is_none_or(|rate| rate >= rate_min) {
+        return Ok(());
+    }
+    let what = format!(
+        "--rate is too low to load each file of this backup within {} minutes: this run changed \
+         nothing",
+        LOAD_SECONDS_MAX / 60
+    );
+    let next =
+        format!("run the same command with --rate {}KiB or more", rate_min.div_ceil(1 << 10));
+    Err(Failure::usage(what).next(next))
 }
 
 /// Plans to replay the deltas and checks their files, unless they are too large.

@@ -155,8 +155,17 @@ impl<'a, C: Control> Run<'a, C> {
         recorded: Option<Recorded>,
         fence: u64,
     ) -> Result<Self, Failure> {
-        let earlier = recorded.as_ref().map(Recorded::decode_position).transpose()?.flatten();
-        let merges = plan.is_loaded.then_some(plan.changes.is_some());
+        let mut earlier = recorded.as_ref().map(Recorded::decode_position).transpose()?.flatten();
+        let merges = plan.options.closes().then_some(plan.changes.is_some());
+        if let (Some(earlier), Some(merges)) = (&mut earlier, merges)
+            && earlier.loads.is_none()
+        {
+            // A closed restore that began with conditional writes counts files in another order.
+            // The loads hide all that it wrote, and the sweep deletes what they leave out.
+            output.note("this restore began without loads, so it starts again at the first file");
+            earlier.loads = Some(LoadPosition { merges, ..LoadPosition::default() });
+            earlier.restart(earlier.erasures.clone());
+        }
         if earlier.as_ref().is_some_and(|it| it.loads.map(|loads| loads.merges) != merges) {
             let what = "another run has just begun this restore, in another way";
             return Err(Failure::new(Exit::Precondition, what).next("run the same command again"));
@@ -207,7 +216,7 @@ impl<'a, C: Control> Run<'a, C> {
         let (newer, with_grants) = (&erasures.newer_policies, self.plan.options.with_grants);
         let (grants, entries) =
             policy::restore(self.control, &self.plan, newer, here, self.output).await?;
-        if self.is_fenced() {
+        if self.plan.options.closes() {
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
                 self.replace_fence().await?;
@@ -250,7 +259,7 @@ impl<'a, C: Control> Run<'a, C> {
     /// Switches off the change logs that were off in the backup. Nodes check that against the
     /// subscriptions, whose keyspace must be open by now. A log that stays on loses nothing.
     async fn switch_logs_off(&self) {
-        if !self.is_fenced() {
+        if !self.plan.options.closes() {
             return;
         }
         for selected in self.plan.keyspaces.iter().filter(|it| it.source.change_log_off) {
@@ -268,7 +277,7 @@ impl<'a, C: Control> Run<'a, C> {
     async fn restored_subscriptions(&self) -> Vec<String> {
         let names = self.plan.names();
         let has_all = names.contains(&name_in(SUBSCRIPTIONS, &self.plan.ring.name));
-        if !self.is_fenced() || !(has_all || self.plan.options.replace) {
+        if !self.plan.options.closes() || !(has_all || self.plan.options.replace) {
             return Vec::new();
         }
         let handle = self.client.keyspace(names[0].as_str());
@@ -276,20 +285,16 @@ impl<'a, C: Control> Run<'a, C> {
         listed.filter(|it| has_all || names.contains(&it.keyspace)).map(|it| it.name).collect()
     }
 
-    fn is_fenced(&self) -> bool {
-        self.plan.options.mode == Mode::Closed && self.id.is_some()
-    }
-
     fn targets(&self) -> Vec<Target> {
-        let target = |name: String| match self.is_fenced() {
+        let target = |name: String| match self.plan.options.closes() {
             true => Target::new(name.clone(), self.control.fenced(&name, self.fence.get())),
             false => Target::new(name.clone(), self.client.keyspace(name.as_str())),
         };
         self.plan.names().into_iter().map(target).collect()
     }
 
-    /// Records the first position, unless an earlier run has. Returns the refusal instead if the
-    /// base was pruned before the restore began, or a keyspace got keys before it was closed.
+    /// Records the position before this run's first write. Returns the refusal instead if the base
+    /// was pruned before the restore began, or a keyspace got keys before it was closed.
     async fn start(&self, targets: &[Target]) -> Result<Option<Failure>, Stop> {
         if self.plan.options.mode == Mode::Closed && self.id.is_none() {
             // The keyspaces of this dry run may be missing or closed.
@@ -300,6 +305,8 @@ impl<'a, C: Control> Run<'a, C> {
         let read = call(|| first.handle.get(Bytes::from_static(b"\0")).into_future()).await;
         read.map_err(|error| Failure::call(format!("read keyspace {}", first.name), &error))?;
         if self.has_started.get() {
+            // If the position was reset, loads would make the recorded one untrue.
+            self.report(RestoreStep::Progress, "").await?;
             return Ok(None);
         }
         // Pruning deletes the manifest first, and spares the base from now on.
@@ -313,7 +320,7 @@ impl<'a, C: Control> Run<'a, C> {
         }
         for target in targets {
             let found = probe(&target.handle, &target.name).await?;
-            if !self.is_fenced() {
+            if !self.plan.options.closes() {
                 // All keyspaces share the shards' clocks.
                 self.position.borrow_mut().began = found.version.0;
                 break;
@@ -332,8 +339,7 @@ impl<'a, C: Control> Run<'a, C> {
         here: Destination<'_>,
         erasures: &mut Erasures,
     ) -> Result<Arc<Writer>, Stop> {
-        // No other client writes to a closed keyspace, so nothing in it is kept as newer.
-        let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
+        let began = Version(self.position.borrow().began);
         let mut fruitless = 0;
         loop {
             let writer = Arc::new(Writer::new(&self.plan.options, self.targets(), began));
@@ -373,7 +379,7 @@ impl<'a, C: Control> Run<'a, C> {
             self.progress.borrow_mut().clear();
             self.output.note(text);
         };
-        let loading = match self.plan.is_loaded {
+        let loading = match self.plan.options.closes() {
             true => {
                 let (bucket, keys) = (self.plan.moment.base.bucket().clone(), self.keys.clone());
                 let loader = Loader::new(self.control.cluster(), bucket, keys, OUTAGE_MAX, &note);
@@ -386,7 +392,7 @@ impl<'a, C: Control> Run<'a, C> {
         };
         loop {
             let (erased, hash) = self.erased(erasures);
-            if self.is_fenced() && self.position.borrow().erasures != hash {
+            if self.plan.options.closes() && self.position.borrow().erasures != hash {
                 // Complete files may hold keys that were erased since, so all are checked again.
                 self.position.borrow_mut().restart(hash.clone());
             }
@@ -400,15 +406,15 @@ impl<'a, C: Control> Run<'a, C> {
             }
             erasures.add(self.control.erasures().await?.unwrap_or_default());
             // In place, a key with an erased prefix may be a client's by now, and must stay.
-            if !self.is_fenced() || self.erased(erasures).1 == hash {
+            if !self.plan.options.closes() || self.erased(erasures).1 == hash {
                 break;
             }
         }
         self.erase_letters(writer, erasures).await?;
-        match self.plan.options.deletes_new_keys() {
-            _ if self.plan.is_loaded => sweep_older(&self.plan, writer, &self.position).await,
-            true => sweep(&self.plan, writer, &self.position).await,
-            false => Ok(()),
+        match self.plan.options.mode {
+            Mode::Closed => sweep_older(&self.plan, writer, &self.position).await,
+            Mode::Exact => sweep(&self.plan, writer, &self.position).await,
+            Mode::InPlace => Ok(()),
         }
     }
 
@@ -417,11 +423,13 @@ impl<'a, C: Control> Run<'a, C> {
         ErasedLetters { erased, version: self.plan.version() }
     }
 
-    /// Deletes the erased letters that a load has brought, or a copy before it knew of the erasure.
+    /// Deletes the erased letters that a load has brought.
     async fn erase_letters(&self, writer: &Writer, erasures: &Erasures) -> Result<(), Failure> {
         let erased = self.erased_letters(erasures);
         let queues = (0..writer.targets.len()).find(|it| self.plan.holds_queues(*it));
-        let Some(queues) = queues.filter(|_| self.is_fenced() && !erased.erased.is_empty()) else {
+        let Some(queues) =
+            queues.filter(|_| self.plan.options.closes() && !erased.erased.is_empty())
+        else {
             return Ok(());
         };
         let handle = &writer.targets[queues].handle;

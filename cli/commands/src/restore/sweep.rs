@@ -70,9 +70,7 @@ pub(super) async fn sweep(
     let mut index = index_keys(plan).await?;
     // Counted at the end, because a continued run finds these keys again.
     let mut kept = 0;
-    for (selected, target) in
-        plan.keyspaces.iter().zip(&writer.targets).filter(|(it, _)| !it.is_omitted)
-    {
+    for (selected, target) in plan.keyspaces.iter().zip(&writer.targets) {
         let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
         while let Some(entries) = scan.next_page().await? {
             let (id, shared) = (selected.source.id, plan.clone());

@@ -1,5 +1,5 @@
-//! Writes batches of records to the cluster: into a closed keyspace, where they are read back, or
-//! in place, where they are compared first. `decide` makes the decisions.
+//! Writes batches of records conditionally, after comparing them with what the cluster holds, and
+//! deletes the keys that `sweep` finds. `decide` makes the decisions.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -40,9 +40,6 @@ const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 /// Keyspaces whose hold is renewed at once. Further ones wait.
 const HOLDS_IN_FLIGHT: usize = 8;
 
-/// Times a record is written before a wrong read-back fails the restore.
-const WRITES_PER_RECORD_MAX: u32 = 4;
-
 /// Keys that a dry run shows for each kind of change. Further ones are only counted.
 const SAMPLES_MAX: usize = 5;
 
@@ -52,14 +49,6 @@ pub(super) struct Target {
     pub(super) name: String,
     pub(super) handle: Keyspace,
     batcher: Batcher,
-}
-
-/// What follows if a condition of a batch is false.
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum OnMismatch {
-    WriteSingly,
-    /// Its records are neither written nor counted, because the caller reads them next.
-    Skip,
 }
 
 /// Keys that a dry run would change, each with its keyspace.
@@ -107,7 +96,7 @@ impl Target {
         let (key, now_ms) = (item.key.clone(), self.now_ms());
         let pending = match step {
             Step::Done(_) => return Ok(None),
-            Step::Put(_) if item.expiry.has_passed(now_ms, now_ms) => return Ok(None),
+            Step::Put(_) if item.expiry.has_passed(now_ms) => return Ok(None),
             Step::Put(version) => {
                 let mut put = self.handle.put(key, item.value.clone()).timeout(WRITE_TIMEOUT);
                 if let Some(ttl) = item.expiry.ttl(now_ms) {
@@ -176,7 +165,7 @@ impl Writer {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Restores records of one keyspace.
+    /// Restores records of one keyspace in place, or counts them for a dry run.
     pub(super) async fn restore(
         &self,
         target: &Target,
@@ -184,15 +173,18 @@ impl Writer {
     ) -> Result<Counts, Failure> {
         self.pace(&items).await;
         let steps = match self.mode {
-            Mode::Closed if !self.dry_run => return self.fill(target, items).await,
-            Mode::Closed => first_steps(&items, target.now_ms()),
+            // Only a dry run gets here, and its keyspaces count as empty.
+            Mode::Closed => {
+                let now_ms = target.now_ms();
+                items.iter().map(|item| decide::step(item, None, None, now_ms)).collect()
+            }
             Mode::InPlace | Mode::Exact => {
                 let entries = target.read(&items).await?;
                 let (began, now_ms) = (self.began, target.now_ms());
                 let began = (self.mode == Mode::Exact).then_some(began);
                 let pairs = items.iter().zip(&entries);
                 let mut steps: Vec<Step> = pairs
-                    .map(|(item, it)| decide::in_place(item, it.as_ref(), began, now_ms))
+                    .map(|(item, it)| decide::step(item, it.as_ref(), began, now_ms))
                     .collect();
                 self.keep_deletions(target, &items, &mut steps).await?;
                 steps
@@ -250,56 +242,12 @@ impl Writer {
         self.pacer.admit(bytes as u64).await;
     }
 
-    /// Writes records to a closed keyspace until each reads back correctly. Those that are left out
-    /// are read too, because an earlier run may have written them.
-    async fn fill(&self, target: &Target, mut items: Vec<Item>) -> Result<Counts, Failure> {
-        let mut counts = Counts::default();
-        let mut steps = first_steps(&items, target.now_ms());
-        for pass in 0..WRITES_PER_RECORD_MAX {
-            let written_ms = target.now_ms();
-            // If the keys exist after all, as with `--replace`, single writes would fail too.
-            let on_mismatch = if pass == 0 { OnMismatch::Skip } else { OnMismatch::WriteSingly };
-            self.apply_with(target, &items, &steps, on_mismatch).await?;
-            let entries = target.read(&items).await?;
-            let now_ms = target.now_ms();
-            steps.clear();
-            for (item, entry) in std::mem::take(&mut items).into_iter().zip(entries) {
-                match decide::closed(&item, entry.as_ref(), written_ms, now_ms) {
-                    Step::Done(fate) => counts.count(fate),
-                    step => {
-                        items.push(item);
-                        steps.push(step);
-                    }
-                }
-            }
-            if items.is_empty() {
-                return Ok(counts);
-            }
-        }
-        let key = target.describe(&items[0]);
-        let what = format!(
-            "{key} differs from the backup in its value or expiry after {WRITES_PER_RECORD_MAX} \
-             writes"
-        );
-        Err(Failure::failed(what).next("check the nodes and their clocks with coracle doctor"))
-    }
-
     /// Takes one step for each record, concurrently.
     pub(super) async fn apply_all(
         &self,
         target: &Target,
         items: &[Item],
         steps: &[Step],
-    ) -> Result<Counts, Failure> {
-        self.apply_with(target, items, steps, OnMismatch::WriteSingly).await
-    }
-
-    async fn apply_with(
-        &self,
-        target: &Target,
-        items: &[Item],
-        steps: &[Step],
-        on_mismatch: OnMismatch,
     ) -> Result<Counts, Failure> {
         let (mut counts, mut writes) = (Counts::default(), Vec::new());
         for (item, step) in items.iter().zip(steps) {
@@ -314,8 +262,7 @@ impl Writer {
         }
         let groups =
             target.batcher.group(writes, usize::MAX, |(it, _)| (&it.key[..], it.value.len()));
-        let writes: Vec<_> =
-            groups.iter().map(|group| self.apply_group(target, group, on_mismatch)).collect();
+        let writes: Vec<_> = groups.iter().map(|group| self.apply_group(target, group)).collect();
         for fate in try_join_all(writes).await?.into_iter().flatten() {
             counts.count(fate);
         }
@@ -327,7 +274,6 @@ impl Writer {
         &self,
         target: &Target,
         mut group: &[(&Item, Step)],
-        on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
         let mut fates = Vec::with_capacity(group.len());
         while !group.is_empty() {
@@ -337,7 +283,7 @@ impl Writer {
             } else {
                 // The limit may have fallen below this batch meanwhile.
                 let Some(turn) = self.in_flight.turn(batch.len()).await else { continue };
-                fates.extend(self.apply_batch(target, batch, turn, on_mismatch).await?);
+                fates.extend(self.apply_batch(target, batch, turn).await?);
             }
             group = rest;
         }
@@ -350,7 +296,6 @@ impl Writer {
         target: &Target,
         group: &[(&Item, Step)],
         turn: Turn<'_>,
-        on_mismatch: OnMismatch,
     ) -> Result<Vec<Fate>, Failure> {
         self.check_failed()?;
         let (operations, fates) = operations(group, target.now_ms());
@@ -358,10 +303,6 @@ impl Writer {
             Sent::Applied => {
                 turn.acknowledged();
                 return Ok(fates);
-            }
-            Sent::Mismatch if on_mismatch == OnMismatch::Skip => {
-                turn.acknowledged();
-                return Ok(Vec::new());
             }
             Sent::Mismatch | Sent::No => false,
             Sent::Failed(error) => {
@@ -448,7 +389,7 @@ fn operations(group: &[(&Item, Step)], now_ms: u64) -> (Vec<Operation>, Vec<Fate
     for &(item, step) in group {
         match step {
             Step::Done(_) => {}
-            Step::Put(_) if item.expiry.has_passed(now_ms, now_ms) => {
+            Step::Put(_) if item.expiry.has_passed(now_ms) => {
                 fates.push(Fate::Expired);
                 continue;
             }
@@ -467,9 +408,4 @@ fn operations(group: &[(&Item, Step)], now_ms: u64) -> (Vec<Operation>, Vec<Fate
         fates.push(step.fate());
     }
     (operations, fates)
-}
-
-/// Returns the steps for keys that are presumably absent.
-fn first_steps(items: &[Item], now_ms: u64) -> Vec<Step> {
-    items.iter().map(|item| decide::closed(item, None, now_ms, now_ms)).collect()
 }

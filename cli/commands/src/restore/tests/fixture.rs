@@ -320,6 +320,11 @@ impl Fixture {
         entries.iter().map(|entry| (text(&entry.key), text(&entry.value))).collect()
     }
 
+    /// Replaces the recorded position of the unfinished restore.
+    pub(super) fn set_position(&self, position: String) {
+        self.job.borrow_mut().as_mut().unwrap().1 = position.into();
+    }
+
     pub(super) fn last_step(&self) -> Option<RestoreStep> {
         self.updates.borrow().last().map(|update| update.step)
     }

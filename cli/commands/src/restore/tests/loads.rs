@@ -223,6 +223,46 @@ async fn a_new_erasure_restarts_the_loads_and_its_keys_are_swept() {
     assert_eq!(fixture.contents("users").await.len(), 20);
 }
 
+/// What release 0.6.0 records for a closed restore by conditional writes.
+const WITHOUT_LOADS: &str = r#"{"began":0,"erasures":"HASH","next":{"group":1,"file":0},"files":8,
+    "bytes":72,"counts":{"restored":24,"reverted":0,"deleted":0,"unchanged":0,"changed":0,"kept":0,
+    "expired":0,"erased":0}}"#;
+
+#[tokio::test]
+async fn a_closed_restore_that_began_without_loads_starts_again_with_them() {
+    for flags in ["-k users", "-k users --replace"] {
+        let fixture = Fixture::new().await;
+        history(&fixture).await;
+        fixture.interrupt_at.set(Some(RestoreStep::Progress));
+        fixture.restore(flags).await.unwrap_err();
+        fixture.set_position(WITHOUT_LOADS.replace("HASH", &position(&fixture).erasures));
+        for (key, value) in [("00", "5"), ("03", "unchecked"), ("erased since", "a")] {
+            fixture.put("users", key, value).await;
+        }
+        fixture.interrupt_at.set(Some(RestoreStep::Progress));
+        fixture.restore(flags).await.unwrap_err();
+        assert!(position(&fixture).loads.is_some() && position(&fixture).files == 0);
+        assert_eq!(fixture.contents("users").await.len(), 3, "the position precedes the loads");
+        assert_eq!(fixture.restore(flags).await.unwrap().counts.restored, 38);
+        assert_eq!(differences(&fixture).await, LATEST);
+    }
+}
+
+#[tokio::test]
+async fn a_rate_that_is_too_low_for_loads_is_refused_unless_in_place() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(30, &"a".repeat(20_000)));
+    for flags in ["--rate 1KiB", "--rate 1KiB --dry-run"] {
+        let failure = fixture.restore(&format!("-k users {flags}")).await.unwrap_err();
+        assert_eq!(failure.exit, Exit::Usage);
+        assert!(failure.next.unwrap().contains("--rate 2KiB"));
+    }
+    assert!(fixture.fences.borrow().is_empty());
+    for flags in ["--rate 2KiB", "--rate 1 --in-place"] {
+        fixture.prepare(&format!("-k users {flags}")).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn a_rate_spreads_the_loads_over_time() {
     let fixture = Fixture::new().await;
