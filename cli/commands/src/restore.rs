@@ -15,7 +15,6 @@
 //! - The recorded position covers only complete files, so a continued run misses nothing.
 //! - A closed keyspace opens only after every load is complete.
 
-mod pacer;
 mod stop;
 mod decide;
 mod position;

@@ -9,7 +9,6 @@
 
 mod keys;
 mod bucket_calls;
-mod pacer;
 mod retention;
 mod env;
 mod directory;

@@ -18,14 +18,13 @@ use coracle_proto::shard_map::{KeyspaceId, Ring, ShardMap};
 use coracle_proto::v1;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
 
 use crate::bucket::Bucket;
 use crate::delta::Change;
 use crate::error::Error;
 use crate::keys::Keys;
+use crate::pacer::Pacer;
 use filter::{Filter, Source};
 use round::{Queue, Rounds};
 
@@ -134,7 +133,7 @@ async fn send<S: Sink>(
     let bytes_per_second = request.bytes_per_second;
     let shards = (map.hash_seed(), target_ring(request, map).shards());
     let mut rounds = Rounds::new(source, filter, shards, sink.round_bytes_max(), bytes_per_second);
-    let pacer = Pacer { bytes_per_second, paid_until: Mutex::new(Instant::now()) };
+    let pacer = Pacer::new(bytes_per_second, CATCH_UP_MAX);
     while !rounds.has_ended {
         let queues;
         (queues, rounds) = compute(sink, move || Ok((rounds.decode()?, rounds))).await?;
@@ -157,9 +156,7 @@ fn target_ring<'a>(request: &v1::LoadRequest, map: &'a ShardMap) -> Ring<'a> {
 
 async fn send_queue<S: Sink>(queue: Queue, pacer: &Pacer, sink: &S) -> Result<(), S::Error> {
     for import in queue {
-        if let Some(due) = pacer.reserve(import.bytes) {
-            sleep_until(due).await;
-        }
+        pacer.pay(import.bytes).await;
         sink.import(import.request).await?;
     }
     Ok(())
@@ -175,25 +172,6 @@ async fn compute<T: Send + 'static>(
         let (object, why) = ("the backup".to_owned(), "the program is stopping".to_owned());
         Err(Error::Unavailable { object, why })
     })
-}
-
-/// Spaces the imports of one load.
-struct Pacer {
-    /// 0 for no limit.
-    bytes_per_second: u64,
-    /// The time at which the rate allows all imports so far.
-    paid_until: Mutex<Instant>,
-}
-
-impl Pacer {
-    /// Returns when an import may begin. Even the first waits, or small files would have no limit.
-    fn reserve(&self, bytes: u64) -> Option<Instant> {
-        let micros = (bytes * 1_000_000).checked_div(self.bytes_per_second)?;
-        let mut paid_until = self.paid_until.lock();
-        let behind = Instant::now().saturating_duration_since(*paid_until);
-        *paid_until += behind.saturating_sub(CATCH_UP_MAX) + Duration::from_micros(micros);
-        Some(*paid_until)
-    }
 }
 
 #[cfg(test)]

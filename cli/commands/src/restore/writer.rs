@@ -8,6 +8,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_backup::Pacer;
 use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Operation, Outcome, Version};
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -20,7 +21,6 @@ use crate::pace::{Pace, Turn};
 use crate::retries::{Retries, call};
 
 use super::decide::{self, Fate, Item, Step};
-use super::pacer::Pacer;
 use super::plan::{Mode, Options};
 use super::position::Counts;
 
@@ -39,6 +39,10 @@ const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Keyspaces whose hold is renewed at once. Further ones wait.
 const HOLDS_IN_FLIGHT: usize = 8;
+
+/// Unused time that `--rate` makes up for: about that of a batch's calls. Beyond: it is lost, so
+/// that no burst meets the keyspace's clients.
+const PACER_SLACK: Duration = Duration::from_millis(100);
 
 /// Keys that a dry run shows for each kind of change. Further ones are only counted.
 const SAMPLES_MAX: usize = 5;
@@ -126,7 +130,7 @@ impl Writer {
             began,
             mode: options.mode,
             dry_run: options.dry_run,
-            pacer: Pacer::new(options.bytes_per_second),
+            pacer: Pacer::new(options.bytes_per_second.unwrap_or(0), PACER_SLACK),
             in_flight: Pace::new(RECORDS_IN_FLIGHT_MAX, Duration::MAX),
             failed: OnceLock::new(),
             may_write_late: AtomicBool::new(false),
@@ -239,7 +243,7 @@ impl Writer {
     /// Waits until the rate allows these records.
     pub(super) async fn pace(&self, items: &[Item]) {
         let bytes: usize = items.iter().map(|item| item.key.len() + item.value.len()).sum();
-        self.pacer.admit(bytes as u64).await;
+        self.pacer.pay(bytes as u64).await;
     }
 
     /// Takes one step for each record, concurrently.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_backup::{Bucket, BucketUrl, Buckets, Keys};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, Pacer};
 use coracle_raft::host::Host;
 use coracle_server_base::clock::Clock;
 use coracle_server_base::metrics::Metrics;
@@ -19,14 +19,15 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::pacer::Pacer;
-
 /// Checkpoints being made at a time; further ones wait. Each takes milliseconds plus a flush, and
 /// a node runs few flushes at once. The same limit applies to checkpoints being checked.
 const CHECKPOINTS_MAX: usize = 8;
 /// Uploads that transfer at a time; further ones wait. Each holds two data files in memory. They
 /// belong to different backups, so that one unreachable bucket does not stop the others.
 const TRANSFERS_MAX: usize = 2;
+/// Unused time that later reads may make up for. It covers the duration of a read and a late
+/// timer. With more, a burst would follow each pause.
+pub(super) const READ_SLACK: Duration = Duration::from_millis(10);
 
 /// The env and settings of an [`Uploader`](super::Uploader).
 pub struct UploaderParts {
@@ -88,7 +89,7 @@ pub(super) struct Env {
 impl Env {
     pub(super) fn new(parts: UploaderParts) -> Env {
         Env {
-            pacer: Pacer::new(parts.rate),
+            pacer: Pacer::new(parts.rate, READ_SLACK),
             parts,
             checkpoint_slots: Semaphore::new(CHECKPOINTS_MAX),
             check_slots: Semaphore::new(CHECKPOINTS_MAX),

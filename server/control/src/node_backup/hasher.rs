@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backup::Pacer;
 use coracle_proto::{peer, ring};
 use coracle_raft::arc_reader::{ArcAtVersion, ArcReader, ResumeKey};
 use coracle_raft::types::ShardId;
@@ -16,8 +17,7 @@ use coracle_storage_env::fs::create_dir_durable;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::env::Env;
-use super::pacer::Pacer;
+use super::env::{Env, READ_SLACK};
 use super::retention;
 use super::upload::entity_rules;
 
@@ -87,7 +87,7 @@ async fn hash(env: &Env, task: &Task, dir: &Path) -> Result<peer::ReplicaHashes,
     let reader = env.background(open).await?;
     let hashes = peer::ReplicaHashes { slices: vec![0; SLICES], keys: 0 };
     // A pacer of its own, so that a comparison delays no backup.
-    let pacer = Pacer::new(env.parts.compare_rate);
+    let pacer = Pacer::new(env.parts.compare_rate, READ_SLACK);
     let (mut carried, mut next) = ((reader, hashes), Some(ResumeKey::default()));
     while let Some(from) = next {
         check_limits(env, task, began)?;

@@ -7,7 +7,9 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::feed_keys::{SubscriptionKey, subscription_key};
 use coracle_proto::ring;
 use coracle_proto::shard_map::DEFAULT_RING_ID;
+use parking_lot::Mutex;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::*;
 use crate::bucket::Buckets;
