@@ -10,8 +10,8 @@ use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_cli_commands::failure::Failure;
-use coracle_cli_commands::output::exact_duration;
+use coracle_cli_base::failure::Failure;
+use coracle_cli_base::output::exact_duration;
 use coracle_server_base::activity::{LOG_LEVEL_LASTS_MAX, LogControl, install_log_control};
 use coracle_server_base::config::{Config, LogFormat};
 use tokio::runtime::Handle;

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use clap::FromArgMatches;
 use coracle_cli::server;
-use coracle_cli_commands::args::{Cli, Command, command, tips};
-use coracle_cli_commands::context::EnvVars;
-use coracle_cli_commands::failure::{Exit, Failure};
-use coracle_cli_commands::output::Output;
-use coracle_cli_commands::{dispatch, lock, slips};
+use coracle_cli_base::args::{Cli, Command, command, tips};
+use coracle_cli_base::context::EnvVars;
+use coracle_cli_base::failure::{Exit, Failure};
+use coracle_cli_base::output::Output;
+use coracle_cli_base::slips;
+use coracle_cli_commands::dispatch;
+use coracle_cli_data::lock;
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
 /// already awaited everything important.

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_cli_commands::args::Server;
-use coracle_cli_commands::failure::{Failure, init_command};
-use coracle_cli_commands::output::Output;
-use coracle_cli_commands::quote::shell_word;
-use coracle_cli_commands::settings::load;
+use coracle_cli_base::args::Server;
+use coracle_cli_base::failure::{Failure, init_command};
+use coracle_cli_base::output::Output;
+use coracle_cli_base::quote::shell_word;
+use coracle_cli_base::settings::load;
 use coracle_proto::credentials::NODE_NAME;
 use coracle_server::RunningNode;
 use coracle_server_base::config::Config;

@@ -25,15 +25,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
+use coracle_cli_base::args::{Demo, Script};
+use coracle_cli_base::context::{ContextEntry, Contexts, EnvVars};
+use coracle_cli_base::failure::{Exit, Failure};
+use coracle_cli_base::output::{Output, count, duration, plural};
 use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-
-use crate::args::{Demo, Script};
-use crate::context::{ContextEntry, Contexts, EnvVars};
-use crate::failure::{Exit, Failure};
-use crate::output::{Output, count, duration, plural};
 
 use cluster::regions::{REGIONS, region_zones};
 use cluster::rings::{AMERICA, Continent, EUROPE, continent_zones};

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_cli_commands::pinned::Pinned;
-use coracle_cli_commands::survey::{NodeAnswers, Topic, is_refusal};
+use coracle_cli_base::pinned::Pinned;
+use coracle_cli_base::survey::{NodeAnswers, Topic, is_refusal};
 use coracle_client::NodeId;
 use coracle_proto::v1::NodeStatusResponse;
 use futures_util::future::select_all;

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
-use coracle_cli_commands::encoding::hex;
+use coracle_cli_base::encoding::hex;
 use tokio::time::Instant;
 
 /// Time for a browser to start and redeem its code. After that, only the printed link works.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_cli_commands::top::quantile;
+use coracle_cli_admin::top::quantile;
 use coracle_proto::v1::{HistorySample, LeaderChange, NodeHistoryResponse};
 use serde::Serialize;
 

@@ -25,13 +25,12 @@ use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
 
-use coracle_cli_commands::admin;
-use coracle_cli_commands::args::{Demo, Global};
-use coracle_cli_commands::context::{EnvVars, resolve};
+use coracle_cli_base::args::{Demo, Global};
+use coracle_cli_base::context::{EnvVars, client, resolve};
+use coracle_cli_base::failure::Failure;
+use coracle_cli_base::output::Output;
+use coracle_cli_base::pinned::Pinned;
 use coracle_cli_commands::demo::remote::Remote;
-use coracle_cli_commands::failure::Failure;
-use coracle_cli_commands::output::Output;
-use coracle_cli_commands::pinned::Pinned;
 use serde_json::json;
 use tokio::task::{JoinSet, LocalSet};
 
@@ -56,7 +55,7 @@ pub async fn run(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (target, client) = Box::pin(admin::client(global)).await?;
+    let (target, client) = Box::pin(client(global)).await?;
     let serve = async {
         let mut console = Console::start(Pinned::new(target, client), global.clone(), None, port)?;
         let link = console.link();

@@ -1,6 +1,6 @@
 //! Lists the commands that the page can run. All of them only read.
 
-use coracle_cli_commands::failure::Failure;
+use coracle_cli_base::failure::Failure;
 
 /// A command, by the kind of the document that it prints.
 pub(crate) struct Read {
@@ -95,7 +95,7 @@ impl Read {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
-    use coracle_cli_commands::args::Cli;
+    use coracle_cli_base::args::Cli;
 
     use super::*;
 

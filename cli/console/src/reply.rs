@@ -4,9 +4,9 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use coracle_cli_commands::args::Format;
-use coracle_cli_commands::failure::{Exit, Failure};
-use coracle_cli_commands::output::Output;
+use coracle_cli_base::args::Format;
+use coracle_cli_base::failure::{Exit, Failure};
+use coracle_cli_base::output::Output;
 use serde::Serialize;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_cli_commands::admin::cluster_state;
+use coracle_cli_base::cluster_state;
 use coracle_proto::v1::{GroupStatus, MemberStatus, NodeStatusResponse};
 use serde::Serialize;
 

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use clap::Parser;
 use coracle_cli::server::DRAIN_TIMEOUT;
-use coracle_cli_commands::args::Cli;
+use coracle_cli_base::args::Cli;
 use serde_json::{Value, json};
 
 use crate::deploy::tool;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use coracle_cli::server::DRAIN_TIMEOUT;
-use coracle_cli_commands::args::{Cli, Command};
+use coracle_cli_base::args::{Cli, Command};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::offline::{coracle, text};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::FromArgMatches;
 use coracle_backup::{Buckets, MemoryBuckets};
-use coracle_cli_commands::args::{self, Cli};
+use coracle_cli_base::args::{self, Cli};
+use coracle_cli_base::failure::Failure;
+use coracle_cli_base::output::Output;
+use coracle_cli_base::world::{self, World};
 use coracle_cli_commands::dispatch;
-use coracle_cli_commands::failure::Failure;
-use coracle_cli_commands::output::Output;
-use coracle_cli_commands::world::{self, World};
 use coracle_client::net::Net;
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;

@@ -6,10 +6,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use coracle_backup::BucketUrl;
+use coracle_cli_base::failure::Failure;
+use coracle_cli_base::source::{parse_url, words};
 use etcetera::base_strategy::{BaseStrategy, Xdg};
-
-use crate::backup::source::{parse_url, words};
-use crate::failure::Failure;
 
 /// Creates the given or the default folder, and returns its URL.
 ///

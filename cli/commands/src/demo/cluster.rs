@@ -8,13 +8,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use coracle_cli_base::failure::{Exit, Failure};
 use coracle_client::admin::{ForRestore, GroupStatus, Init, NodeStatus};
 use coracle_client::{Admin, Client, NodeId};
 use coracle_server_base::net::QUIET_PORTS;
 use futures_util::future::join_all;
 use tempfile::TempDir;
-
-use crate::failure::{Exit, Failure};
 
 use super::patience::{PATIENCE, patiently};
 use super::ports::{self, Ports};
@@ -471,7 +470,7 @@ impl LocalCluster {
                     self.statuses_within(AWAITED_STATUS_TIMEOUT).await.into_iter().flatten();
                 let nodes = nodes.map(|status| (status.node.id, status)).collect();
                 let has_leader =
-                    |shard| crate::admin::cluster_state::leader(shard, &nodes).is_some();
+                    |shard| coracle_cli_base::cluster_state::leader(shard, &nodes).is_some();
                 if map.shards.len() > 1 && map.shards.iter().all(has_leader) {
                     return Ok(());
                 }

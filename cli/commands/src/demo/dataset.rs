@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use bytes::Bytes;
+use coracle_cli_base::args::RecordFormat;
+use coracle_cli_base::export_file::Position;
+use coracle_cli_base::failure::Failure;
+use coracle_cli_data::import::record::Records;
 use coracle_client::Keyspace;
 use futures_util::TryStreamExt;
 use tokio::process::Command;
-
-use crate::args::RecordFormat;
-use crate::failure::Failure;
-use crate::import::record::{Position, Records};
 
 /// Environment variable that selects another file of control records.
 const DATA_ENV_VAR: &str = "CORACLE_TOUR_DATA";

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use coracle_cli_admin::admin::health::Health;
+use coracle_cli_base::cluster_state::ClusterState;
+use coracle_cli_base::failure::Failure;
+use coracle_cli_base::output::{duration, plural};
 use coracle_client::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-
-use crate::admin::cluster_state::ClusterState;
-use crate::admin::health::Health;
-use crate::failure::Failure;
-use crate::output::{duration, plural};
 
 use super::cluster::{LocalCluster, Node};
 use super::ledger::Ledger;

@@ -4,14 +4,13 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use coracle_cli_base::failure::{Exit, Failure};
 use coracle_client::{Client, Error, Keyspace, Outcome};
 use hdrhistogram::Histogram;
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
-
-use crate::failure::{Exit, Failure};
 
 use super::ledger::{KeyId, Ledger, Verdict};
 use super::patience::PATIENCE;

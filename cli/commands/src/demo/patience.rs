@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::failure::{Exit, Failure};
+use coracle_cli_base::failure::{Exit, Failure};
 
 /// Longest wait for any step that shows no progress. A quiet machine needs seconds; only a broken
 /// cluster uses it up.

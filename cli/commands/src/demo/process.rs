@@ -7,10 +7,9 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use coracle_cli_base::failure::Failure;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
-
-use crate::failure::Failure;
 
 use super::ports::Ports;
 

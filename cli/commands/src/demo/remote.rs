@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
+use coracle_cli_base::failure::{Exit, Failure};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
-
-use crate::failure::{Exit, Failure};
 
 use super::ledger::{Failover, Ledger};
 use super::screen::Command;

@@ -5,11 +5,10 @@ use std::io::{BufRead, IsTerminal};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use coracle_cli_base::args::parse_node;
+use coracle_cli_base::output::{Output, Progress, count, latency};
 use coracle_client::NodeId;
 use tokio::sync::mpsc;
-
-use crate::args::parse_node;
-use crate::output::{Output, Progress, count, latency};
 
 use super::cluster::regions::REGIONS;
 use super::cluster::rings::AMERICA;

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_cli_base::args::RecordFormat;
+use coracle_cli_base::failure::{Exit, Failure};
+use coracle_cli_base::output::{Output, count, count_of, duration};
+use coracle_cli_data::import::{ImportOptions, OnBad, import_all};
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, NodeId};
-
-use crate::args::RecordFormat;
-use crate::failure::{Exit, Failure};
-use crate::import::{ImportOptions, OnBad, import_all};
-use crate::output::{Output, count, count_of, duration};
 
 use super::LOAD_DEFAULT;
 use super::cluster::{LocalCluster, Node};

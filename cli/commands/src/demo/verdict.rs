@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::output::{count, count_of, duration};
+use coracle_cli_base::output::{count, count_of, duration};
 
 use super::dataset::{Comparison, RECORDS_MIN};
 use super::load::Verified;

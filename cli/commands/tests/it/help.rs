@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use coracle_cli_commands::args::{GROUPS, command};
+use coracle_cli_base::args::{GROUPS, command};
 
 use crate::golden::{assert_golden, root};
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use clap::Parser;
-use coracle_cli_commands::args::Cli;
+use coracle_cli_base::args::Cli;
 
 use crate::golden::root;
 

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use coracle_cli_commands::admin::operation;
-use coracle_cli_commands::admin::plan::{parse, text};
-use coracle_cli_commands::admin::progress::{estimate, progress};
-use coracle_cli_commands::admin::rebalance::status_text;
-use coracle_cli_commands::args::Global;
-use coracle_cli_commands::doctor::findings::DiagnosisView;
+use coracle_cli_admin::admin::operation;
+use coracle_cli_admin::admin::plan::{parse, text};
+use coracle_cli_admin::admin::rebalance::status_text;
+use coracle_cli_admin::doctor::findings::DiagnosisView;
+use coracle_cli_base::args::Global;
+use coracle_cli_base::progress::{estimate, progress};
 use coracle_client::admin::{
     Balancer, Balancing, ClusterOperation, Diagnosis, OperationId, OperationKind, OperationMove,
     OperationState, Operations, Plan, PlannedMove, PlannedNode, PlannedTransfer,

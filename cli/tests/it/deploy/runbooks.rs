@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use clap::Parser;
-use coracle_cli_commands::args::Cli;
+use coracle_cli_base::args::Cli;
 use coracle_server_diagnosis::Problem;
 
 use super::deploy;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_cli_commands::encoding::hex;
+use coracle_cli_base::encoding::hex;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{EntityRule, Keyspace, Operation};
 use coracle_server_base::net::{http_get, http_get_over};

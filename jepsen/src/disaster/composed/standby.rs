@@ -1,6 +1,6 @@
 //! Runs the follower of a standby, and checks what it imports and when it stops.
 
-use coracle_cli_commands::failure::{Exit, Failure};
+use coracle_cli_base::failure::{Exit, Failure};
 use coracle_jepsen_check::ledger::contents;
 use tokio::task::JoinSet;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_cli_base::failure::Failure;
 use coracle_client::NodeId;
 use coracle_client::admin::Layout;
 use coracle_server_base::net::distances::Distances;
@@ -9,7 +10,6 @@ use coracle_server_base::net::{Listener, Net, RealNet};
 use tokio::task::JoinSet;
 
 use crate::demo::process::NodeSpec;
-use crate::failure::Failure;
 
 use super::{LocalCluster, Node};
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use coracle_cli_base::failure::Failure;
 use coracle_client::EntityRule;
 use coracle_client::admin::{Layout, NewKeyspace};
 
 use crate::demo::patience::{PATIENCE, patiently};
-use crate::failure::Failure;
 
 use super::LocalCluster;
 
