@@ -252,8 +252,8 @@ fn second_terminal(
     let is_on_path = path
         .is_some_and(|path| std::env::split_paths(path).any(|dir| dir.join("coracle").is_file()));
     if let Some(dir) = program.parent().filter(|_| !is_on_path) {
-        let dir = dir.display().to_string().replace('\'', r"'\''");
-        lines.push(format!("    export PATH='{dir}':\"$PATH\""));
+        let dir = coracle_cli_base::quote::shell_word(&dir.to_string_lossy());
+        lines.push(format!("    export PATH={dir}:\"$PATH\""));
     }
     let commands = ["put hello world", "get hello", "status"];
     lines.extend(commands.map(|command| format!("    coracle {command}{flag}")));
@@ -459,7 +459,7 @@ mod tests {
             second_terminal("demo", current, program, Some(dir.path().as_os_str())).join("\n")
         };
         let alone = printed(Some("demo"));
-        assert!(alone.contains(r#"export PATH='/it'\''s here':"$PATH""#), "{alone}");
+        assert!(alone.contains(r#"export PATH="/it's here":"$PATH""#), "{alone}");
         assert!(alone.ends_with("coracle status"), "{alone}");
         std::fs::write(dir.path().join("coracle"), "").expect("a file");
         let with_prod = printed(Some("prod"));

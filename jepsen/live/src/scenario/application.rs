@@ -182,13 +182,8 @@ fn names<'a>(faults: impl Iterator<Item = &'a Fault>) -> String {
     values.map(|value| value.get_name().to_owned()).collect::<Vec<_>>().join(",")
 }
 
-/// Quotes a word if it needs that. Line breaks stay, because a word may be a script.
 fn shell_word(text: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-+=:/.,@%".contains(char);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    shlex::try_quote(text).expect("an argument has no NUL").into_owned()
 }
 
 #[cfg(test)]

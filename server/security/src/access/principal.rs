@@ -77,11 +77,7 @@ pub fn missing_credential(policy: &v1::Policy, pattern: &str) -> Option<String> 
 
 /// Quotes a word for a POSIX shell, so that a suggested command can be pasted.
 pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-.:/=@".contains(char);
-    match word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    shlex::try_quote(word).unwrap_or_default().into_owned()
 }
 
 #[cfg(test)]
@@ -113,6 +109,6 @@ mod tests {
     fn quoting_keeps_a_word_from_the_shell() {
         assert_eq!(quoted("cert:checkout"), "cert:checkout");
         assert_eq!(quoted("*"), "'*'");
-        assert_eq!(quoted("a'; rm $x"), r"'a'\''; rm $x'");
+        assert_eq!(shlex::split(&quoted("a'; rm $x")).unwrap(), ["a'; rm $x"]);
     }
 }
