@@ -68,8 +68,8 @@ pub const BATCH_GET_BYTES_MAX: usize = 4 * MIB;
 /// Beyond: `TOO_LARGE`.
 pub const POLICY_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
-/// Maximum grants. Each new credential is matched against all of them. Beyond: `TOO_LARGE`; grant
-/// to a principal with `*`.
+/// Maximum grants. Every node indexes them all at each change of the policy. Beyond: `TOO_LARGE`;
+/// grant to a principal with `*`.
 pub const GRANTS_MAX: usize = 4_000;
 
 /// Maximum tokens. Larger fleets should use JWTs, which need no record. Beyond: `TOO_LARGE`.

@@ -144,10 +144,10 @@ pub(super) struct Grants {
 }
 
 impl Grants {
-    /// Selects the grants that name a caller with these principals.
-    pub(super) fn of(grants: &[v1::Grant], principals: &[String]) -> Grants {
+    /// Collects grants that all name the caller.
+    pub(super) fn of<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> Grants {
         let mut selected = Grants::default();
-        for grant in grants.iter().filter(|it| principal::matches(&it.principal, principals)) {
+        for grant in grants {
             match id_of(grant.keyspace.as_ref()) {
                 ALL_KEYSPACES => selected.everywhere.push(Scope::of(grant)),
                 keyspace => {
@@ -185,9 +185,8 @@ pub fn explain<'a>(
 ) -> Result<Option<&'a v1::Grant>, String> {
     principal::check(caller)?;
     let principals = [caller.to_owned()];
-    let covers =
-        |grant: &&v1::Grant| Grants::of(std::slice::from_ref(*grant), &principals).cover(need);
-    Ok(grants.iter().find(covers))
+    let mut own = grants.iter().filter(|it| principal::matches(&it.principal, &principals));
+    Ok(own.find(|grant| Grants::of([*grant]).cover(need)))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use coracle_proto::credentials::{NODE_NAME, Sha256, TOKEN_PREFIX, token_id};
 use coracle_proto::limits::TOKEN_BYTES_MAX;
 use coracle_proto::v1::{self, AccessMode};
 
+use super::principal::{PatternIndex, Patterns};
 use super::rights::Credential;
 use crate::jwt::{JwtError, Verifier};
 use crate::tls::Verified;
@@ -41,6 +42,8 @@ pub(super) struct PreparedPolicy {
     pub(super) policy: Arc<v1::Policy>,
     pub(super) audit_rules: Arc<[v1::AuditRule]>,
     pub(super) revoked: BTreeSet<Sha256>,
+    /// Index of each grant in the policy, by principal.
+    grants: PatternIndex,
     /// Index of each token in the policy, by id.
     tokens: BTreeMap<String, usize>,
     verifier: Verifier,
@@ -52,6 +55,7 @@ impl PreparedPolicy {
         PreparedPolicy {
             audit_rules: policy.audit_rules.clone().into(),
             revoked: revoked.collect(),
+            grants: PatternIndex::new(policy.grants.iter().map(|grant| grant.principal.as_str())),
             tokens: policy.tokens.iter().map(|token| token.id.clone()).zip(0..).collect(),
             verifier: Verifier::new(&policy.issuers),
             policy: Arc::new(policy),
@@ -65,6 +69,11 @@ impl PreparedPolicy {
             Ok(mode) => mode,
             Err(_) => AccessMode::Enforced,
         }
+    }
+
+    /// Returns the grants that name a caller, in the policy's order.
+    pub(super) fn grants_of(&self, caller: &Patterns<'_>) -> Vec<&v1::Grant> {
+        self.grants.find(caller).into_iter().map(|index| &self.policy.grants[index]).collect()
     }
 
     /// Returns whether any bearer token could be valid.

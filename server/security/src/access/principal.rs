@@ -1,10 +1,15 @@
 //! Validates the principals that grants and limits name, and matches callers against them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_proto::limits::PRINCIPAL_BYTES_MAX;
 use coracle_proto::v1;
 
 /// The principal of every caller, with or without a credential.
 pub(super) const ANYONE: &str = "anyone";
+
+/// The characters that a final `*` may follow.
+const SEPARATORS: [char; 2] = [':', '/'];
 
 const FORMS: &str = "cert:NAME, token:NAME, jwt:ISSUER:CLAIM=VALUE or anyone";
 
@@ -40,7 +45,7 @@ pub(super) fn check(pattern: &str) -> Result<(), String> {
 
 /// Returns what precedes a final `*`, if that follows `:` or `/`.
 fn stem(pattern: &str) -> Option<&str> {
-    pattern.strip_suffix('*').filter(|stem| stem.ends_with([':', '/']))
+    pattern.strip_suffix('*').filter(|stem| stem.ends_with(SEPARATORS))
 }
 
 /// Returns whether a checked pattern names a caller with these principals.
@@ -50,6 +55,63 @@ pub(super) fn matches(pattern: &str, principals: &[String]) -> bool {
         None => principal == pattern,
     };
     pattern == ANYONE || principals.iter().any(is_match)
+}
+
+/// All patterns that name one caller. They agree with [`matches()`], without a comparison for each
+/// of its principals.
+pub(super) struct Patterns<'a> {
+    /// Those without a final `*`.
+    exact: BTreeSet<&'a str>,
+    /// What precedes the `*` of the others.
+    stems: BTreeSet<&'a str>,
+}
+
+impl<'a> Patterns<'a> {
+    pub(super) fn of(principals: &'a [String]) -> Patterns<'a> {
+        let (mut exact, mut stems) = (BTreeSet::from([ANYONE]), BTreeSet::new());
+        for principal in principals {
+            exact.insert(principal.as_str());
+            stems.extend(principal.match_indices(SEPARATORS).map(|(at, _)| &principal[..=at]));
+        }
+        Patterns { exact, stems }
+    }
+
+    pub(super) fn contains(&self, pattern: &str) -> bool {
+        match stem(pattern) {
+            Some(stem) => self.stems.contains(stem),
+            None => self.exact.contains(pattern),
+        }
+    }
+}
+
+/// The positions of a list's patterns, keyed like [`Patterns`].
+#[derive(Default)]
+pub(super) struct PatternIndex {
+    exact: BTreeMap<String, Vec<usize>>,
+    stems: BTreeMap<String, Vec<usize>>,
+}
+
+impl PatternIndex {
+    pub(super) fn new<'a>(patterns: impl Iterator<Item = &'a str>) -> PatternIndex {
+        let mut index = PatternIndex::default();
+        for (position, pattern) in patterns.enumerate() {
+            let entry = match stem(pattern) {
+                Some(stem) => index.stems.entry(stem.to_owned()),
+                None => index.exact.entry(pattern.to_owned()),
+            };
+            entry.or_default().push(position);
+        }
+        index
+    }
+
+    /// Returns the positions of the patterns that name a caller, each once and in ascending order.
+    pub(super) fn find(&self, caller: &Patterns<'_>) -> Vec<usize> {
+        let exact = caller.exact.iter().filter_map(|pattern| self.exact.get(*pattern));
+        let stems = caller.stems.iter().filter_map(|stem| self.stems.get(*stem));
+        let mut positions: Vec<usize> = exact.chain(stems).flatten().copied().collect();
+        positions.sort_unstable();
+        positions
+    }
 }
 
 /// Returns a warning if no token or issuer of the policy yields a checked principal. The policy

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::file;
 use super::grant::{Grants, Need};
 use super::prepared::{PreparedPolicy, Protection, Rejection};
-use super::principal::{self, ANYONE};
+use super::principal::{ANYONE, Patterns};
 use super::refusals::{Refusals, Subject};
 use super::rights::{Credential, Rights};
 use super::usage::{CallerKey, Usage};
@@ -439,6 +439,9 @@ impl Access {
         let (prepared, protection) = (&current.prepared, self.parts.protection);
         let principals = &credential.principals;
         let is_stranger = principals.is_empty() && protection.requires_tls();
+        let patterns = Patterns::of(principals);
+        let grants = Grants::of(prepared.grants_of(&patterns));
+        let account = self.limits.account(|pattern| patterns.contains(pattern));
         let counters = self.usage.of(CallerKey {
             principal: credential.name().to_owned(),
             plain_text: !channel.is_encrypted(),
@@ -450,9 +453,9 @@ impl Access {
             is_encrypted: channel.is_encrypted(),
             mode: if is_stranger { AccessMode::Enforced } else { prepared.mode() },
             guards_policy: protection.has_credentials,
-            grants: Grants::of(&prepared.policy.grants, principals),
+            grants,
             audit_rules: prepared.audit_rules.clone(),
-            account: self.limits.account(|pattern| principal::matches(pattern, principals)),
+            account,
             counters,
             refusals: self.refusals(),
             map: self.parts.map.clone(),

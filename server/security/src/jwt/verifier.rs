@@ -16,7 +16,7 @@ const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
 /// not tried, so an issuer with more keys must name them by `kid`.
 const KEYS_TRIED_MAX: usize = 8;
 
-/// Maximum principals of a token, each of which is matched against all grants. A token with more
+/// Maximum principals of a token, each of which is looked up among the grants. A token with more
 /// is refused, because a limit may bind any of them.
 const PRINCIPALS_MAX: usize = 256;
 

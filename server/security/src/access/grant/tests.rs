@@ -1,5 +1,5 @@
 //! Compares authorization with a naive model, which lists every permitted triple of role, keyspace
-//! and key.
+//! and key, and the index of principals with a walk over all grants.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
 use super::*;
+use crate::access::prepared::PreparedPolicy;
+use crate::access::principal::Patterns;
 
 /// Bytes at the edges of the prefix arithmetic.
 const LETTERS: [u8; 4] = [0, 1, 0xfe, 0xff];
@@ -75,6 +77,16 @@ fn grant() -> impl Strategy<Value = v1::Grant> {
     )
 }
 
+/// Generates principals and patterns from so few parts that they often match. Some are invalid.
+fn name() -> impl Strategy<Value = String> {
+    const PARTS: [&str; 8] = ["anyone", "a", "é", ":", "/", "*", ":*", "/*"];
+    prop::collection::vec(prop::sample::select(&PARTS[..]), 0..4).prop_map(|parts| parts.concat())
+}
+
+fn prepare(grants: &[v1::Grant]) -> PreparedPolicy {
+    PreparedPolicy::new(v1::Policy { grants: grants.to_vec(), ..Default::default() })
+}
+
 proptest! {
     #![proptest_config(Config {
         cases: 300,
@@ -84,6 +96,22 @@ proptest! {
     })]
 
     #[test]
+    fn the_index_finds_what_a_walk_finds(
+        named in prop::collection::vec((name(), grant()), 0..60),
+        principals in prop::collection::vec(name(), 0..12),
+    ) {
+        let grants: Vec<_> =
+            named.into_iter().map(|(principal, grant)| v1::Grant { principal, ..grant }).collect();
+        let (prepared, patterns) = (prepare(&grants), Patterns::of(&principals));
+        let walked: Vec<_> =
+            grants.iter().filter(|it| principal::matches(&it.principal, &principals)).collect();
+        let contained: Vec<_> =
+            grants.iter().filter(|it| patterns.contains(&it.principal)).collect();
+        prop_assert_eq!(&contained, &walked);
+        prop_assert_eq!(prepared.grants_of(&patterns), walked);
+    }
+
+    #[test]
     fn grants_allow_what_the_model_lists(
         grants in prop::collection::vec(grant(), 0..6),
         requests in prop::collection::vec(
@@ -91,7 +119,8 @@ proptest! {
             30,
         ),
     ) {
-        let selected = Grants::of(&grants, &["cert:a/b".to_owned()]);
+        let (prepared, principals) = (prepare(&grants), ["cert:a/b".to_owned()]);
+        let selected = Grants::of(prepared.grants_of(&Patterns::of(&principals)));
         let (lists, universe): (Vec<_>, _) = (grants.iter().map(permitted).collect(), universe());
         for (role, keyspace, shape, start, end) in requests {
             let keys = match shape {
