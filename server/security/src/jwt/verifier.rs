@@ -2,6 +2,8 @@
 //!
 //! Keys come only from the policy. The headers `jku`, `jwk`, `x5u` and `x5c` are never read.
 
+use std::collections::BTreeSet;
+
 use coracle_proto::limits::{PRINCIPAL_BYTES_MAX, TOKEN_BYTES_MAX};
 use coracle_proto::v1;
 use serde_json::{Map, Value};
@@ -207,6 +209,7 @@ impl TrustedIssuer {
         payload: &Object,
         principals: &mut Vec<String>,
     ) -> Result<(), JwtError> {
+        let mut seen: BTreeSet<String> = principals.iter().cloned().collect();
         for claim in &self.claims {
             let found = find_claim(payload, claim);
             let mut values = found.map(claim_values).unwrap_or_default();
@@ -217,7 +220,7 @@ impl TrustedIssuer {
                 values.extend(scopes.split(' ').map(str::to_owned));
             }
             for principal in values.iter().filter_map(|value| self.principal(claim, value)) {
-                if !principals.contains(&principal) {
+                if seen.insert(principal.clone()) {
                     principals.push(principal);
                 }
                 if principals.len() > PRINCIPALS_MAX {
