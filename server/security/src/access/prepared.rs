@@ -7,6 +7,7 @@ use coracle_proto::credentials::{NODE_NAME, Sha256, TOKEN_PREFIX, token_id};
 use coracle_proto::limits::TOKEN_BYTES_MAX;
 use coracle_proto::v1::{self, AccessMode};
 
+use super::grant::id_of;
 use super::principal::{PatternIndex, Patterns};
 use super::rights::Credential;
 use crate::jwt::{JwtError, Verifier};
@@ -40,7 +41,8 @@ pub(super) enum Rejection {
 /// One revision of the policy, prepared for lookups.
 pub(super) struct PreparedPolicy {
     pub(super) policy: Arc<v1::Policy>,
-    pub(super) audit_rules: Arc<[v1::AuditRule]>,
+    /// The audited kinds of access: a keyspace id, and whether the access is a write.
+    pub(super) audited: Arc<BTreeSet<(u32, bool)>>,
     pub(super) revoked: BTreeSet<Sha256>,
     /// Index of each grant in the policy, by principal.
     grants: PatternIndex,
@@ -52,8 +54,14 @@ pub(super) struct PreparedPolicy {
 impl PreparedPolicy {
     pub(super) fn new(policy: v1::Policy) -> PreparedPolicy {
         let revoked = policy.revoked.iter().filter_map(|key| Sha256::from_bytes(&key.key_hash));
+        let mut audited = BTreeSet::new();
+        for rule in &policy.audit_rules {
+            let keyspace = id_of(rule.keyspace.as_ref());
+            audited.extend(rule.reads.then_some((keyspace, false)));
+            audited.extend(rule.writes.then_some((keyspace, true)));
+        }
         PreparedPolicy {
-            audit_rules: policy.audit_rules.clone().into(),
+            audited: Arc::new(audited),
             revoked: revoked.collect(),
             grants: PatternIndex::new(policy.grants.iter().map(|grant| grant.principal.as_str())),
             tokens: policy.tokens.iter().map(|token| token.id.clone()).zip(0..).collect(),

@@ -1,6 +1,7 @@
 //! Applies one revision of the policy to the requests of one credential: grants, limits, usage and
 //! auditing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,7 +14,7 @@ use coracle_proto::v1::{self, AccessMode, Role};
 use coracle_server_base::shard_map::MapCache;
 use coracle_storage_env::Mutant;
 
-use super::grant::{ALL_KEYSPACES, Grants, Keys, Need, id_of};
+use super::grant::{ALL_KEYSPACES, Grants, Keys, Need};
 use super::principal::ANYONE;
 use super::refusals::{Refusals, Subject};
 use super::usage::Counters;
@@ -54,7 +55,8 @@ pub struct Rights {
     /// could prove to be a node after losing the last administrator.
     pub(super) guards_policy: bool,
     pub(super) grants: Grants,
-    pub(super) audit_rules: Arc<[v1::AuditRule]>,
+    /// The audited kinds of access: a keyspace id, and whether the access is a write.
+    pub(super) audited: Arc<BTreeSet<(u32, bool)>>,
     pub(super) account: Account,
     pub(super) counters: Arc<Counters>,
     pub(super) refusals: Refusals,
@@ -183,10 +185,7 @@ impl Rights {
 
     /// Returns whether reads, or else writes, of a keyspace are audited.
     pub fn audits(&self, keyspace: u32, is_write: bool) -> bool {
-        self.audit_rules.iter().any(|rule| {
-            [ALL_KEYSPACES, keyspace].contains(&id_of(rule.keyspace.as_ref()))
-                && if is_write { rule.writes } else { rule.reads }
-        })
+        [ALL_KEYSPACES, keyspace].into_iter().any(|id| self.audited.contains(&(id, is_write)))
     }
 
     /// Audits an access to data. A node outside the keyspace's ring leaves out the keys.

@@ -454,7 +454,7 @@ impl Access {
             mode: if is_stranger { AccessMode::Enforced } else { prepared.mode() },
             guards_policy: protection.has_credentials,
             grants,
-            audit_rules: prepared.audit_rules.clone(),
+            audited: prepared.audited.clone(),
             account,
             counters,
             refusals: self.refusals(),
