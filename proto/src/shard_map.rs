@@ -132,6 +132,26 @@ impl ShardMap {
         ShardMap::from_proto(map).map(drop)
     }
 
+    /// Checks that a map has room for `added` more keyspaces. Fails with `TOO_LARGE`.
+    pub fn check_room_for_keyspaces(map: &v1::ShardMap, added: usize) -> Result<(), Fault> {
+        let created = map.keyspaces.iter().filter(|it| it.id > DEFAULT_KEYSPACE.0);
+        let count = created.clone().count() + added;
+        if count <= KEYSPACES_MAX {
+            return Ok(());
+        }
+        let wait = match created.filter(|it| it.name.starts_with(DELETED_KEYSPACE_PREFIX)).count() {
+            0 => String::new(),
+            deleted => {
+                format!("wait until the keys of deleted ones are gone ({deleted} left), or ")
+            }
+        };
+        let message = format!(
+            "the cluster would have {count} keyspaces besides default, the limit is \
+             {KEYSPACES_MAX}: {wait}remove unused ones with coracle keyspace delete NAME"
+        );
+        Err(Fault::new(Reason::TooLarge, message))
+    }
+
     /// Parses a map and separately returns the keyspaces that this version does not understand.
     fn parse(
         map: &v1::ShardMap,

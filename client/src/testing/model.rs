@@ -231,6 +231,7 @@ impl Model {
             let exists = Fault::new(Reason::KeyspaceExists, message);
             return if same { Ok(existing.to_proto()) } else { Err(exists) };
         }
+        ShardMap::check_room_for_keyspaces(&self.wire, 1)?;
         let created = v1::Keyspace {
             id: self.next_keyspace,
             name: request.name.clone(),

@@ -44,6 +44,18 @@ async fn a_new_keyspace_can_be_used_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_keyspace_beyond_the_limit_is_too_large() {
+    let cluster = start(1, 1);
+    for number in 0..1_000 {
+        cluster.create_keyspace(&format!("k{number}"), EntityRule::Whole);
+    }
+    let admin = cluster.client().await.admin();
+    let refused = admin.create_keyspace(NewKeyspace::new("more")).await.expect_err("no room");
+    assert_eq!(refused.kind(), ErrorKind::TooLarge);
+    admin.create_keyspace(NewKeyspace::new("k0")).await.expect("a retry needs no room");
+}
+
+#[tokio::test(start_paused = true)]
 async fn init_skips_dead_seeds_and_is_not_retried() {
     let cluster = shape(3, 1).before_init().start();
     cluster.stop(N1);

@@ -199,6 +199,24 @@ fn bad_maps_are_refused_by_name() {
     }
 }
 
+#[test]
+fn a_full_map_refuses_a_keyspace_with_the_next_step() {
+    let mut full = map(4);
+    full.keyspaces.truncate(2);
+    full.keyspaces.extend((2..1_002).map(|id| keyspace(id, &format!("k{id}"), EntityRule::Whole)));
+    assert_eq!(ShardMap::check_room_for_keyspaces(&full, 0), Ok(()));
+    let fault = ShardMap::check_room_for_keyspaces(&full, 1).unwrap_err();
+    assert_eq!(fault.reason, Reason::TooLarge);
+    assert_eq!(
+        fault.message,
+        "the cluster would have 1001 keyspaces besides default, the limit is 1000: remove unused \
+         ones with coracle keyspace delete NAME"
+    );
+    full.keyspaces[2].name = Keyspace::deleted_name(KeyspaceId(2));
+    let fault = ShardMap::check_room_for_keyspaces(&full, 1).unwrap_err();
+    assert!(fault.message.contains("deleted ones are gone (1 left)"), "{fault}");
+}
+
 /// Clients of the first release reject a whole map that exceeds one of these limits.
 #[test]
 fn count_limits_match_the_first_release_and_bind_only_writers() {

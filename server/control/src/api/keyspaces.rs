@@ -48,6 +48,7 @@ impl Api<'_> {
                 created = existing.clone();
                 return Ok(false);
             }
+            ShardMap::check_room_for_keyspaces(map, 1)?;
             // Check the map that this change replaces: a deletion may have been recorded just now.
             if !validate_only {
                 self.publisher.check_name_is_free(map, &request.name, self.observed)?;

@@ -7,6 +7,7 @@ use coracle_backup::BucketUrl;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::limits::{self, CLOCK_BOUND};
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::ShardMap;
 use coracle_proto::{peer, rings, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::decide::planning;
@@ -263,6 +264,8 @@ fn new_restore(
     request: &BeginRestoreRequest,
     now_ms: u64,
 ) -> Result<Restore, Fault> {
+    let missing = request.keyspaces.iter().filter(|it| named(&records.map, &it.name).is_none());
+    ShardMap::check_room_for_keyspaces(&records.map, missing.count())?;
     let mut keyspaces = Vec::new();
     for wanted in &request.keyspaces {
         let entry = peer::RestoredKeyspace { history_ms: wanted.history_ms, ..Default::default() };

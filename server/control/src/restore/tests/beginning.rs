@@ -1,5 +1,6 @@
 //! Tests beginning, continuing and refusing a restore.
 
+use coracle_proto::limits::KEYSPACES_MAX;
 use coracle_server_planner::placement::model::Disk;
 
 use super::*;
@@ -26,6 +27,18 @@ fn missing_keyspaces_are_created_closed_and_existing_ones_are_closed() {
     world.now_ms += 1;
     assert_eq!(world.record_begin(&request(&["orders", "users"], 5)), Ok(7));
     assert_eq!(world.state(), before, "a retry changes nothing");
+}
+
+#[test]
+fn missing_keyspaces_must_fit_into_the_cluster() {
+    let mut world = World::new();
+    let ids = USERS + 1..USERS + KEYSPACES_MAX as u32 - 1;
+    world.records.ids.next_keyspace = ids.end;
+    let others = ids.map(|id| v1::Keyspace { id, ..wanted(&format!("k{id}")) });
+    world.records.map.keyspaces.extend(others);
+    let refused = world.begin(&request(&["a", "b", "users"], 5));
+    assert_refused(refused, Reason::TooLarge, "1001 keyspaces");
+    world.begin(&request(&["a", "users"], 5)).unwrap();
 }
 
 #[test]
