@@ -1,6 +1,7 @@
 //! Tests the creation, change and removal of rings, and the ring of a new keyspace.
 
 use coracle_proto::limits::{RINGS_MAX, SHARDS_MAX};
+use coracle_proto::reason::Reason;
 
 use super::*;
 use crate::decide::ring::{create, of_new_keyspace, remove, set_layout};
@@ -61,8 +62,9 @@ fn an_impossible_ring_is_refused_with_the_next_step() {
     for (change, expected) in cases {
         let ((mut records, mut observed, _), mut asked) = (world(), request("ca", "iad"));
         change(&mut records, &mut observed, &mut asked);
-        let (_, why) = create(&mut records, &observed, &asked).unwrap_err();
+        let (reason, why) = create(&mut records, &observed, &asked).unwrap_err();
         assert!(why.contains(expected), "{expected}: {why}");
+        assert_eq!(reason == Reason::TooLarge, expected == "ring rm", "{why}");
     }
 }
 

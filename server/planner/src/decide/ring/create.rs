@@ -34,6 +34,10 @@ pub fn create(
         }
         return Ok(v1::SetRingResponse { ring: entry(map, ring), ..Default::default() });
     }
+    if rings::ids(map).count() >= RINGS_MAX {
+        let next = "see coracle ring ls and coracle ring rm";
+        return Err((Reason::TooLarge, format!("a cluster has at most {RINGS_MAX} rings: {next}")));
+    }
     check_cluster(map, name)
         .and_then(|()| layout::check_nodes(&regions, &map.nodes))
         .map_err(conflict)?;
@@ -80,8 +84,6 @@ fn check_cluster(map: &v1::ShardMap, name: &str) -> Result<(), String> {
              set --regions {}",
             used.join(",")
         )
-    } else if rings::ids(map).count() >= RINGS_MAX {
-        format!("a cluster has at most {RINGS_MAX} rings: see coracle ring ls and coracle ring rm")
     } else if let Some(taken) = map.keyspaces.iter().find(|it| reserved.contains(&it.name)) {
         format!(
             "ring {name} needs the name of keyspace {} for its own: choose another name for the ring",
