@@ -8,7 +8,7 @@ mod update;
 
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::{
-    GRANTS_MAX, ISSUERS_MAX, KEY_BYTES_MAX, LIMITS_MAX, POLICY_BYTES_MAX, TOKENS_MAX,
+    GRANTS_MAX, ISSUERS_MAX, LIMITS_MAX, POLICY_BYTES_MAX, TOKENS_MAX, check_bound,
 };
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::change_policy_request::Change;
@@ -78,9 +78,13 @@ fn need<'a>(role: Role, keyspace: &'a Option<v1::KeyspaceRef>, prefix: &'a [u8])
 pub fn check(change: &Change) -> Result<(), Fault> {
     let checked = match change {
         Change::Grant(grants) | Change::Revoke(grants) | Change::RevokeExactly(grants) => {
+            grants.grants.iter().try_for_each(|grant| check_bound("prefix", &grant.prefix))?;
+            let miscounted =
+                |count: usize| format!("a change has 1 to {GRANTS_MAX} grants, not {count}");
             match grants.grants.len() {
+                0 => Err(miscounted(0)),
                 1..=GRANTS_MAX => grants.grants.iter().try_for_each(check_grant),
-                count => Err(format!("a change has 1 to {GRANTS_MAX} grants, not {count}")),
+                count => return Err(Fault::new(Reason::TooLarge, miscounted(count))),
             }
         }
         Change::Mode(mode) => match AccessMode::try_from(*mode) {
@@ -117,9 +121,6 @@ fn check_grant(grant: &v1::Grant) -> Result<(), String> {
         }
         _ if is_everywhere && !grant.prefix.is_empty() => {
             Err("a prefix needs one keyspace, not *".to_owned())
-        }
-        _ if grant.prefix.len() > KEY_BYTES_MAX => {
-            Err(format!("a prefix has at most {KEY_BYTES_MAX} bytes"))
         }
         _ => Ok(()),
     }

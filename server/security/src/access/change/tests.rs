@@ -1,6 +1,7 @@
 //! Tests changes of the policy: validation, idempotence, ownership and bounds.
 
 use bytes::Bytes;
+use coracle_proto::limits::KEY_BYTES_MAX;
 
 use super::*;
 
@@ -77,6 +78,15 @@ fn invalid_changes_say_what_to_do() {
     for (change, expected) in cases {
         let fault = run(&mut v1::Policy::default(), change, 0).unwrap_err();
         assert!(fault.message.contains(expected), "{fault}");
+    }
+}
+
+#[test]
+fn too_many_grants_and_too_long_a_prefix_are_too_large() {
+    let one = grants(Role::Read, 1, "").grants.remove(0);
+    let many = v1::Grants { grants: vec![one; GRANTS_MAX + 1] };
+    for beyond in [many, grants(Role::Read, 1, &"a".repeat(KEY_BYTES_MAX + 1))] {
+        assert_eq!(check(&Change::Grant(beyond)).unwrap_err().reason, Reason::TooLarge);
     }
 }
 
