@@ -64,6 +64,11 @@ const FRAME_BYTES: u32 = 64 << 10;
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
 
+/// Streams that the client resets for an error: no limit. h2 counts them over a connection's life,
+/// and includes late frames of cancelled scans and watches. At its default of 1,024, it would close
+/// the connection with all other calls.
+const ERROR_RESETS_MAX: Option<usize> = None;
+
 /// A channel that adds [`CallHeaders`] to every call.
 type ClusterChannel = InterceptedService<TrackedChannel, CallHeaders>;
 
@@ -209,6 +214,7 @@ impl Dialer {
             .ok()?
             .user_agent(self.name.clone())
             .ok()?
+            .http2_max_local_error_reset_streams(ERROR_RESETS_MAX)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header());

@@ -36,6 +36,10 @@ const CONNECTIONS_MAX: usize = 256;
 /// Timeout for request headers, also on a reused connection: longer than usual scrape intervals.
 const HEADERS_WAIT_MAX: Duration = Duration::from_secs(90);
 
+/// Buffer of a connection, which must hold a request's headers: the largest token, and a browser's
+/// cookies. hyper's default is 408 KiB. Beyond: status 431.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum connection age, so that a client that never reads cannot hold a slot forever.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
@@ -143,6 +147,7 @@ async fn connection(
     }
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_WAIT_MAX);
+    builder.http1().max_buf_size(BUFFER_BYTES_MAX);
     let service = TowerToHyperService::new(router.layer(Extension(channel)));
     let serving = builder.serve_connection(TokioIo::new(stream), service);
     let mut serving = std::pin::pin!(serving);

@@ -4,6 +4,7 @@
 //! The routes change as the node starts, waits for a cluster and becomes a member. Connections
 //! survive these changes.
 
+mod http2;
 mod limiter;
 mod ping_delay;
 mod connection;
@@ -22,7 +23,6 @@ use axum::response::Response;
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use coracle_proto::cluster::ANY_ROLE;
-use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_server_base::net::strangers::{Stranger, Strangers};
 use coracle_server_base::net::{Listener, Stream};
 use coracle_server_security::tls::{Channel, Tls};
@@ -36,25 +36,12 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
-use tonic::transport::Server;
 
 use super::arrivals::Arrivals;
 use super::handler::{Handler, Serving};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Idle time after which a connection is pinged.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Wait for the ping response before the connection is closed.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum HTTP/2 frame size for requests. Above the default, because each frame of a pipelined
-/// batch costs both sides a system call.
-const FRAME_BYTES_MAX: u32 = 64 << 10;
-/// Flow-control window of a stream. A pipeline is not read while its caller consumes no responses.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow-control window of a connection. It takes eight stalled streams to block the others, until
-/// the node aborts them.
-const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
 /// Divisor for the share of all connections that unauthenticated connections may take.
 const STRANGERS_DIVISOR: usize = 4;
@@ -229,23 +216,14 @@ async fn serve(
     let Admitted { address, slot, stranger, age, jitter, closing, retired } = admitted;
     channel.set_source(&address);
     let stranger = stranger.map(|stranger| (stranger, channel.clone()));
-    let arrivals = Arrivals::default();
+    let (stream, arrivals) = (http2::in_turns(stream), Arrivals::default());
     let (connection, closer) = Connection::new(arrivals.watch(stream), slot, stranger);
     let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));
     let (calls, needs_primary) = (closer.calls.clone(), closer.needs_primary.clone());
     let dispatcher = Dispatcher { routes, calls, needs_primary, channel, arrivals };
     let shutdown = closer.wait(age, closing, retired);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
-    let result = Server::builder()
-        .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .http2_max_header_list_size(16 << 10)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .serve_with_incoming_shutdown(dispatcher, incoming, shutdown)
-        .await;
+    let result = http2::server().serve_with_incoming_shutdown(dispatcher, incoming, shutdown).await;
     if let Err(error) = result {
         tracing::error!(%error, "client connection failed");
     }

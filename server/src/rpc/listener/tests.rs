@@ -19,6 +19,7 @@ use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::http2::STREAM_WINDOW;
 use super::*;
 use crate::rpc::health::Health;
 
@@ -242,6 +243,7 @@ fn encrypted_connections_have_a_maximum_age() {
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
@@ -250,6 +252,13 @@ const WINDOW_UPDATE: u8 = 8;
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+async fn connect(server: &Server) -> Box<dyn Stream> {
+    let mut client = RealNet.connect(&server.address).await.expect("it listens");
+    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
+    client.write_all(&preface.concat()).await.unwrap();
+    client
 }
 
 /// Returns the frames of a health check, in the order of gRPC's C core.
@@ -275,9 +284,7 @@ async fn read_frame(from: &mut Box<dyn Stream>) -> Option<(u8, u32, Vec<u8>)> {
 #[tokio::test]
 async fn call_sent_behind_the_acknowledgement_of_goaway_is_served() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::ZERO).await;
-    let mut client = RealNet.connect(&server.address).await.expect("it listens");
-    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
-    client.write_all(&preface.concat()).await.unwrap();
+    let mut client = connect(&server).await;
     let (mut answered, mut goaway) = (false, Vec::new());
     while let Some((kind, stream, payload)) = read_frame(&mut client).await {
         match kind {
@@ -292,4 +299,24 @@ async fn call_sent_behind_the_acknowledgement_of_goaway_is_served() {
     }
     assert_eq!(goaway, [0, 0, 0, 1, 0, 0, 0, 0], "stream 1 is the last, and there is no error");
     assert!(answered);
+}
+
+/// The server shares the test's thread, so it finds the calls in its socket as after a stall.
+#[tokio::test]
+async fn calls_that_time_out_during_a_stall_leave_their_connection_open() {
+    const CANCEL: u32 = 8;
+    const PATIENT: u32 = 20_001;
+    let server = server(8, None, Duration::ZERO).await;
+    let mut client = connect(&server).await;
+    let timed_out =
+        |stream| [call_frames(stream), frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())];
+    let calls = (1..PATIENT).step_by(2).flat_map(timed_out).chain([call_frames(PATIENT)]);
+    client.write_all(&calls.collect::<Vec<_>>().concat()).await.unwrap();
+    loop {
+        let (kind, stream, payload) = read_frame(&mut client).await.expect("it stays open");
+        assert_ne!(kind, GOAWAY, "{}", payload.escape_ascii());
+        if (kind, stream) == (DATA, PATIENT) {
+            break;
+        }
+    }
 }
