@@ -98,7 +98,7 @@ use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::load::Loads;
 use crate::rpc::recovery::RecoveryApi;
 use crate::rpc::standby::StandbyApi;
-use crate::rpc::{cluster_check, response_bytes};
+use crate::rpc::{cluster_check, request_bytes, response_bytes};
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
@@ -163,8 +163,10 @@ impl Node {
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let diagnosis = DiagnosisServiceServer::new(DiagnosisApi(NodeDiagnosis::new(ctx.clone())));
-        let common =
-            Routes::new(health_server).add_service(v1).add_service(v1alpha).add_service(diagnosis);
+        let common = Routes::new(health_server)
+            .add_service(v1)
+            .add_service(v1alpha)
+            .add_service(diagnosis.max_decoding_message_size(MESSAGE_BYTES_MAX));
         let settings = ctx.listener_settings();
         let starting = ctx.guarded(with_fallback_error(common.clone(), still_starting));
         let (listener, accept) = ClientListener::new(client, settings, exec.clone(), starting);
@@ -398,9 +400,10 @@ impl NodeContext {
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
         let keyspaces = Arc::new(ControllerKeyspaces(member.control.clone()));
         let (router, control) = (member.router.clone(), member.control.clone());
-        let access = AccessApi { access: self.access.clone(), router, control };
+        let access =
+            AccessServiceServer::new(AccessApi { access: self.access.clone(), router, control });
         let (router, control) = (member.router.clone(), member.control.clone());
-        let backups = BackupApi { router, control };
+        let backups = BackupServiceServer::new(BackupApi { router, control });
         let (router, control) = (member.router.clone(), member.control.clone());
         let standby = StandbyApi(BackupApi { router, control });
         self.access.set_node(member.identity.node.0);
@@ -424,20 +427,25 @@ impl NodeContext {
             )
             .add_service(
                 ClusterServiceServer::new(ClusterApi::new(member.router.clone(), keyspaces))
+                    .max_decoding_message_size(limit)
                     .max_encoding_message_size(limit),
             )
             .add_service(queues.max_decoding_message_size(limit).max_encoding_message_size(limit))
             .add_service(imports.max_decoding_message_size(limit))
-            .add_service(AdminServiceServer::new(Admin(self.clone())))
+            .add_service(
+                AdminServiceServer::new(Admin(self.clone())).max_decoding_message_size(limit),
+            )
             .add_service(RecoveryServiceServer::new(recovery).max_decoding_message_size(limit))
-            .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit))
+            .add_service(access.max_decoding_message_size(limit).max_encoding_message_size(limit))
             .add_service(StandbyServiceServer::new(standby).max_decoding_message_size(limit))
-            .add_service(BackupServiceServer::new(backups).max_encoding_message_size(limit));
-        // The cluster id is checked first: another cluster's client must move on, not fail.
-        let routes = self.guarded(Handler::from(routes).with_direct(kv));
-        let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);
+            .add_service(backups.max_decoding_message_size(limit).max_encoding_message_size(limit));
+        let routes = Handler::from(routes).with_direct(kv);
         let (admission, exec) = (member.router.admission(), &*self.parts.exec);
         let budget_bytes = self.parts.config.limits.request_bytes_in_flight;
+        let routes = request_bytes::counted(routes, admission, budget_bytes, &self.metrics);
+        // The cluster id is checked first: another cluster's client must move on, not fail.
+        let routes =
+            cluster_check::require_cluster(self.guarded(routes), &member.identity.cluster_id);
         listener.set_routes(response_bytes::counted(routes, admission, budget_bytes, exec));
         self.member.send_replace(Some(member));
     }

@@ -3,7 +3,8 @@
 //! `listener` accepts client connections, and [`authenticate`] identifies each call's sender. Reads
 //! and writes arrive at [`kv`], which passes a unary call directly to [`Router::serve_client`]. For
 //! a pipeline stream, `pipeline` queues the operations and passes them on. [`coracle_server_request`]
-//! describes the rest of the path.
+//! describes the rest of the path. [`request_bytes`] and [`response_bytes`] count the messages that
+//! are still arriving or not yet sent.
 //!
 //! [`feed`] serves watches and snapshots, [`queue`] the workers of queues, and [`cluster`] the shard
 //! map and keyspaces. `admin`, `access`, `backup`, `diagnosis` and `recovery` serve operators, and
@@ -18,6 +19,8 @@ pub mod handler;
 pub(crate) mod listener;
 pub mod cluster_check;
 pub mod authenticate;
+pub mod request_bytes;
+mod stream_messages;
 pub mod response_bytes;
 mod kv_metrics;
 mod pipeline;

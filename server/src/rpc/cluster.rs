@@ -21,6 +21,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
+use super::stream_messages::respond;
 
 mod map_watch;
 
@@ -121,7 +122,7 @@ impl ClusterService for ClusterApi {
             }
             Ok(map)
         });
-        Ok(Response::new(maps.take_until(closing.cancelled_owned()).boxed()))
+        Ok(respond(maps.take_until(closing.cancelled_owned()).boxed()))
     }
 
     async fn get_map(

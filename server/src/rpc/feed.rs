@@ -18,7 +18,7 @@ use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::{Watch, Watches};
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Caller};
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::close_signal::CloseSignal;
 use super::kv_metrics::RequestTimer;
+use super::request_bytes::Upload;
 use super::stream_guard::StreamGuard;
+use super::stream_messages::{self, respond};
 
 /// Longest silence of a watch that is over its rate limit. It then repeats its resolved version, or
 /// the client would take the node for dead.
@@ -58,10 +60,9 @@ impl Feed {
     ) -> Result<OpenWatch, Fault> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
         let caller = Caller::of(&request)?.clone();
-        let mut requests = request.into_inner();
-        let first = tokio::time::timeout_at(ctx.deadline, requests.message()).await;
-        let first = first.unwrap_or(Ok(None)).map_err(|status| unreadable(&status))?;
-        let first = first.ok_or_else(|| {
+        let mut requests = stream_messages::requests(Upload::of(&request)?);
+        let first = tokio::time::timeout_at(ctx.deadline, requests.try_next()).await;
+        let first = first.unwrap_or(Ok(None))?.ok_or_else(|| {
             Fault::invalid("request", "no request arrived: send one that opens the watch")
         })?;
         let sized = (as_scan(&first), first.encoded_len() as u64);
@@ -109,7 +110,7 @@ impl FeedService for Feed {
                 Err(fault) => (Err(fault.to_status()), None),
             })
         };
-        Ok(Response::new(stream::unfold(Some((watch, closing)), next).boxed()))
+        Ok(respond(stream::unfold(Some((watch, closing)), next).boxed()))
     }
 
     async fn snapshot(
@@ -130,7 +131,7 @@ struct OpenWatch {
     watch: Watch,
     guard: StreamGuard,
     /// `None` once the caller has closed its side.
-    requests: Option<Streaming<v1::WatchRequest>>,
+    requests: Option<BoxStream<'static, Result<v1::WatchRequest, Fault>>>,
     /// Whether changes were sent since the rate limits last had no debt.
     has_charged: bool,
     /// The resolved version and arcs of the last response with changes, to repeat in a pause.
@@ -169,10 +170,10 @@ impl OpenWatch {
             // Requests come first, or a busy watch would never see a check.
             let request = tokio::select! {
                 biased;
-                request = requests.message() => request,
+                request = requests.try_next() => request,
                 response = self.watch.next() => return response,
             };
-            match request.map_err(|status| unreadable(&status))? {
+            match request? {
                 Some(request) => {
                     if let Some(number) = check_of(&request)? {
                         self.watch.check(number);
@@ -220,10 +221,6 @@ fn check_of(request: &v1::WatchRequest) -> Result<Option<u64>, Fault> {
         return Err(Fault::invalid("check", message));
     }
     Ok((check > 0).then_some(check))
-}
-
-fn unreadable(status: &Status) -> Fault {
-    Fault::invalid("request", format!("cannot read the watch's request: {}", status.message()))
 }
 
 #[cfg(test)]

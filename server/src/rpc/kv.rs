@@ -26,7 +26,9 @@ use super::arrivals::Arrivals;
 use super::close_signal::CloseSignal;
 use super::kv_metrics::{KvMetrics, RequestTimer, consistency_of, read_consistency};
 use super::pipeline::{self, Pipeline};
+use super::request_bytes::Upload;
 use super::stream_guard::StreamGuard;
+use super::stream_messages::{arrivals, respond};
 
 type PartStream<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -41,8 +43,9 @@ pub struct Kv {
 impl Kv {
     /// Creates the service; its streams run as tasks of `exec`. Both ends must allow messages of
     /// `MESSAGE_BYTES_MAX`, requests must pass through
-    /// [`authenticated`](crate::rpc::authenticate::authenticated), and responses through
-    /// [`counted`](crate::rpc::response_bytes::counted).
+    /// [`authenticated`](crate::rpc::authenticate::authenticated) and
+    /// [`request_bytes`](crate::rpc::request_bytes), and responses through
+    /// [`response_bytes`](crate::rpc::response_bytes).
     pub fn new(router: Arc<Router>, exec: Arc<dyn Exec>) -> Kv {
         let metrics = Arc::new(KvMetrics::new(router.metrics()));
         Kv { router, exec, metrics }
@@ -170,9 +173,9 @@ impl KvService for Kv {
             keeps_window: request.metadata().contains_key(PIPELINE_WINDOW_HEADER),
             arrivals: request.extensions().get::<Arrivals>().cloned().unwrap_or_default(),
         };
-        let requests = request.into_inner();
+        let requests = arrivals(Upload::of(&request)?);
         let responses = pipeline::open(pipeline, &*self.exec, requests, ctx, closing);
-        Ok(Response::new(responses))
+        Ok(respond(responses))
     }
 }
 
@@ -280,7 +283,7 @@ fn stream_of<P: PartSource>(
         }
     };
     let parts = GuardedParts { parts, guard, is_first: true, is_done: false };
-    Ok(Response::new(stream::unfold(Some((parts, timer)), next).boxed()))
+    Ok(respond(stream::unfold(Some((parts, timer)), next).boxed()))
 }
 
 /// The parts of a stream, each under its access checks.

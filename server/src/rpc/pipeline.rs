@@ -50,6 +50,7 @@ use tonic::Status;
 
 use super::arrivals::Arrivals;
 use super::kv_metrics::{KvMetrics, RequestTimer};
+use super::stream_messages::Arrival;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
 /// fails and releases its resources.
@@ -85,7 +86,7 @@ pub(super) struct Pipeline {
 pub(super) fn open(
     pipeline: Pipeline,
     exec: &dyn Exec,
-    requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
+    requests: impl Stream<Item = Result<Arrival, Fault>> + Send + 'static,
     ctx: RequestContext,
     closing: CancellationToken,
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
@@ -102,7 +103,7 @@ pub(super) fn open(
 /// Serves operations until the input ends or the caller stops reading.
 async fn drive(
     pipeline: Pipeline,
-    requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
+    requests: impl Stream<Item = Result<Arrival, Fault>> + Send + 'static,
     (ctx, closing): (RequestContext, CancellationToken),
     queue: Arc<Mutex<ResponseQueue>>,
 ) {
@@ -117,13 +118,17 @@ async fn drive(
     let pipeline = &pipeline;
     let serve = requests
         .take_until(ended)
-        // Stop reading after a stream error, but finish the operations already received.
-        .take_while(|request| std::future::ready(request.is_ok()))
-        .filter_map(|request| std::future::ready(request.ok()))
-        .take_while(move |batch| std::future::ready(check_message(batch, &error_queue)))
-        .flat_map(move |batch| {
+        // Stop reading after an error, but finish the operations already received.
+        .scan((), move |(), arrival| {
+            let checked = arrival.and_then(check_message);
+            std::future::ready(checked.map_err(|it| error_queue.lock().input_error = Some(it)).ok())
+        })
+        .flat_map(move |arrival| {
             let arrived = Instant::now();
-            let jobs = admit_message(pipeline, batch);
+            let jobs = match arrival {
+                Arrival::Requests(batch) => admit_message(pipeline, batch),
+                Arrival::Refused(refusals) => vec![Job::Excess(refusals)],
+            };
             stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
         })
         .then(move |(job, arrived)| {
@@ -182,15 +187,15 @@ async fn wait_until_idle(slots: &Semaphore) {
 }
 
 /// Checks the number of operations in a message. Exceeding the limit fails the stream.
-fn check_message(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> bool {
+fn check_message(arrival: Arrival) -> Result<Arrival, Fault> {
+    let Arrival::Requests(batch) = &arrival else { return Ok(arrival) };
     let count = batch.requests.len();
-    let allowed = count <= PIPELINE_IN_FLIGHT_MAX;
-    if !allowed {
+    if count > PIPELINE_IN_FLIGHT_MAX {
         let message =
             format!("{count} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
-        queue.lock().input_error = Some(Fault::invalid("requests", message));
+        return Err(Fault::invalid("requests", message));
     }
-    allowed
+    Ok(arrival)
 }
 
 /// Unit of scheduling: one operation, or a batch of gets or puts.
@@ -200,7 +205,7 @@ enum Job {
     Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
     /// Likewise, the puts of one shard.
     Puts(ShardId, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
-    /// The refusals of operations beyond the window; at least one.
+    /// The refusals of operations beyond the window or without room; at least one.
     Excess(Vec<v1::PipelineResponse>),
 }
 

@@ -26,6 +26,7 @@ use http_body::Frame;
 use parking_lot::Mutex;
 
 use super::handler::Handler;
+use super::stream_messages::{trailers, with_messages};
 
 /// Divisor for the backlog's share of the byte budget. Requests keep the rest, whatever readers do.
 const SHARE_DIVISOR: u64 = 2;
@@ -51,7 +52,7 @@ pub fn counted(
     Handler::new(move |request| {
         let (backlog, call) = (backlog.clone(), Call::of(request.uri().path()));
         let wrap = move |body| in_pieces(body, call, backlog);
-        handler.serve(request).map_ok(|response| response.map(wrap)).boxed()
+        handler.serve(request).map_ok(|response| with_messages(response).map(wrap)).boxed()
     })
 }
 
@@ -92,9 +93,7 @@ impl Call {
             }
         };
         let message = format!("the node dropped a response that was not read in time: {remedy}");
-        let (status, mut trailers) = (Fault::new(reason, message).to_status(), HeaderMap::new());
-        status.add_header(&mut trailers).expect("a fault's status makes valid headers");
-        trailers
+        trailers(&Fault::new(reason, message).to_status())
     }
 }
 
@@ -156,7 +155,7 @@ impl Outflow {
                 return self.end(None);
             };
             match frame.into_data() {
-                // A watch is parked even so: it has a buffer as large as its largest response.
+                // A watch is parked even so, which ends it if its reader has stopped.
                 Ok(data) if data.len() <= PIECE_BYTES && self.call != Call::Watch => {
                     return piece(self.hand(data));
                 }

@@ -16,7 +16,9 @@ use coracle_proto::v1::kv_service_server::{KvService, KvServiceServer};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
+use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::kv::Kv;
+use coracle_server::rpc::{request_bytes, response_bytes};
 use coracle_server_base::clock::RealClock;
 use coracle_server_request::context::RequestContext;
 use coracle_server_security::access::{Access, AccessParts, Caller};
@@ -29,6 +31,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
 use tonic::{Request, Streaming};
 
 use crate::service_harness::{Nodes, fenced, get, key_on, put, shard_of, until};
@@ -40,6 +43,8 @@ const AUDIT_FILE: &str = "/audit.log";
 struct Setup {
     nodes: Nodes,
     kv: Kv,
+    /// For streams, whose messages reach the service only through its wrappers.
+    client: KvServiceClient<Handler>,
     access: Arc<Access>,
     caller: Caller,
     audit: Arc<Audit>,
@@ -69,8 +74,13 @@ impl Setup {
         access.install(Some(policy), 1);
         let header = format!("Bearer {TOKEN}");
         let caller = Caller::new(&access, "Test", Channel::plain(), Some(header.as_bytes()));
-        let kv = Kv::new(nodes.one.router.clone(), exec);
-        Setup { nodes, kv, access, caller: caller.unwrap(), audit, fs }
+        let kv = Kv::new(nodes.one.router.clone(), exec.clone());
+        let admission = nodes.one.router.admission();
+        let routes = Handler::from(Routes::new(KvServiceServer::new(kv.clone())));
+        let routes = request_bytes::counted(routes, admission, 64 << 20, &nodes.one.metrics);
+        let routes = response_bytes::counted(routes, admission, 64 << 20, &*exec);
+        let client = KvServiceClient::new(routes);
+        Setup { nodes, kv, client, access, caller: caller.unwrap(), audit, fs }
     }
 
     fn change(&self, edit: impl FnOnce(&mut v1::Policy)) {
@@ -112,7 +122,7 @@ impl Setup {
             requests: operations.into_iter().map(request).collect(),
         };
         let messages: Vec<_> = messages.into_iter().map(message).collect();
-        let mut client = KvServiceClient::new(KvServiceServer::new(self.kv.clone()));
+        let mut client = self.client.clone();
         client.pipeline(self.request(stream::iter(messages))).await.unwrap().into_inner()
     }
 }
@@ -151,7 +161,7 @@ async fn revocation_reaches_the_queued_operations_of_a_pipeline() {
 #[tokio::test]
 async fn revocation_reaches_the_first_page_of_an_open_scan() {
     let setup = Setup::start().await;
-    let opened = setup.kv.scan(setup.request(v1::ScanRequest::default())).await;
+    let opened = setup.client.clone().scan(setup.request(v1::ScanRequest::default())).await;
     let mut pages = opened.unwrap().into_inner();
     setup.change(|policy| policy.grants.clear());
     let refused = pages.next().await.unwrap().unwrap_err();
@@ -285,7 +295,7 @@ async fn a_write_that_can_return_a_value_is_audited_as_a_read() {
 #[tokio::test]
 async fn a_new_audit_rule_records_an_open_stream_once() {
     let setup = Setup::start().await;
-    let opened = setup.kv.scan(setup.request(v1::ScanRequest::default())).await;
+    let opened = setup.client.clone().scan(setup.request(v1::ScanRequest::default())).await;
     let mut pages = opened.unwrap().into_inner();
     let rule = v1::AuditRule { reads: true, ..Default::default() };
     setup.change(|policy| policy.audit_rules.push(rule));

@@ -20,7 +20,7 @@ use coracle_server::rpc::cluster::{ClusterApi, Keyspaces};
 use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::health::{Health, HealthStatus, reflection};
 use coracle_server::rpc::kv::Kv;
-use coracle_server::rpc::{cluster_check, response_bytes};
+use coracle_server::rpc::{cluster_check, request_bytes, response_bytes};
 use coracle_server_request::context::{NO_FORWARD, RequestContext};
 use coracle_server_request::scan::RELEASE_AFTER;
 use coracle_server_security::access::{Access, AccessParts};
@@ -94,9 +94,10 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
         .add_service(health_service)
         .add_service(reflection)
         .add_service(older);
-    let routes = Handler::from(routes).with_direct(kv);
+    let (routes, admission) = (Handler::from(routes).with_direct(kv), nodes.one.router.admission());
+    let routes = request_bytes::counted(routes, admission, 64 << 20, &nodes.one.metrics);
     let routes = cluster_check::require_cluster(authenticated(routes, &access), "test");
-    let routes = response_bytes::counted(routes, nodes.one.router.admission(), 64 << 20, &*exec);
+    let routes = response_bytes::counted(routes, admission, 64 << 20, &*exec);
     tokio::spawn(Server::builder().serve_with_incoming(routes, TcpListenerStream::new(listener)));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let endpoint =
@@ -129,6 +130,9 @@ async fn unary_calls_return_results_and_error_details() {
     assert_eq!((fault.reason, fault.outcome), (Reason::NotLeader, Outcome::NotApplied));
     let nonsense = with_header(get("k"), "grpc-timeout", "soon");
     assert_eq!(kv.get(nonsense).await.unwrap_err().code(), Code::InvalidArgument);
+    let huge = kv.put(put("k", &"v".repeat(MESSAGE_BYTES_MAX))).await.unwrap_err();
+    let fault = Fault::from_status(&huge);
+    assert_eq!((fault.reason, fault.outcome), (Reason::TooLarge, Outcome::NotApplied), "{fault}");
     let counted = nodes.one.metrics.render();
     assert!(counted.contains(r#"coracle_requests_total{method="Put",code="OK",reason=""} 2"#));
     assert!(counted.contains(r#"code="UNAVAILABLE",reason="NOT_LEADER""#), "{counted}");

@@ -142,7 +142,7 @@ async fn operations_over_the_byte_budget_are_refused_on_arrival() {
     until(|| counted("method=\"Get\",code=\"OK\",reason=\"", ALL)).await;
     let full = admission.force_reserve(64 << 20);
     go.send(()).expect("the stream is waiting");
-    let refused = "method=\"Put\",code=\"RESOURCE_EXHAUSTED\",reason=\"OVERLOADED";
+    let refused = "method=\"Upload\",code=\"RESOURCE_EXHAUSTED\",reason=\"OVERLOADED";
     until(|| counted(refused, ALL)).await;
     drop(full);
     let (mut found, mut overloaded) = (0, 0);
