@@ -26,6 +26,9 @@ pub(super) enum DefaultValue {
     Fixed(&'static str),
     /// A clamped share of the process's memory limit, or `unknown` if the limit is unavailable.
     MemoryShare { percent: u64, min: u64, max: u64, unknown: u64 },
+    /// As many as fit into a share of the process's memory limit, clamped; `max` if the limit is
+    /// unavailable.
+    MemoryCount { percent: u64, each_bytes: u64, min: u64, max: u64 },
     /// Derived at run time; the text describes how.
     Unset(&'static str),
 }
@@ -56,6 +59,10 @@ impl Key {
                 // Round to whole MiB, because the value is printed.
                 Value::Bytes(share.clamp(*min, *max) >> 20 << 20)
             }
+            DefaultValue::MemoryCount { percent, each_bytes, min, max } => {
+                let count = memory_bytes.map(|memory| percent_of(memory, *percent) / each_bytes);
+                Value::Count(count.unwrap_or(*max).clamp(*min, *max))
+            }
             DefaultValue::Unset(_) => Value::Unset,
         }
     }
@@ -67,6 +74,11 @@ impl Key {
             DefaultValue::MemoryShare { percent, .. } => {
                 format!("{percent} % of the machine's memory")
             }
+            DefaultValue::MemoryCount { percent, each_bytes, min, max } => format!(
+                "as many as fit into {percent} % of the machine's memory at {} KiB each, from \
+                 {min} to {max}",
+                each_bytes / KIB
+            ),
             DefaultValue::Unset(words) => (*words).to_owned(),
         }
     }
@@ -328,8 +340,8 @@ pub(super) const KEYS: &[Key] = &[
         },
         doc: "Memory for the caches and write buffers of all shards, the newest Raft log \
              entries, the log index and the process itself. Does not include requests in flight \
-             (limits.request_bytes_in_flight). A budget below 256MiB can be exceeded by about \
-             100 MiB.",
+             (limits.request_bytes_in_flight) or connections (limits.connections). A budget below \
+             256MiB can be exceeded by about 100 MiB.",
     },
     Key {
         name: "storage.log_segment_bytes",
@@ -440,7 +452,12 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
-        default_value: DefaultValue::Fixed("20000"),
+        default_value: DefaultValue::MemoryCount {
+            percent: 10,
+            each_bytes: 32 * KIB,
+            min: 1_000,
+            max: 20_000,
+        },
         doc: "Maximum number of client connections. Further connections are closed \
              immediately, as are new ones while three quarters of the process's file \
              descriptors are in use. Where TLS is required, unauthenticated connections get a \
@@ -471,7 +488,8 @@ pub(super) const KEYS: &[Key] = &[
             max: 4 * GIB,
             unknown: 128 * MIB,
         },
-        doc: "Maximum total size of the keys and values of requests in flight.",
+        doc: "Maximum total size of the requests that are arriving or in flight, and of their \
+             unsent responses. Messages of more than 16 KiB leave an eighth of it to smaller ones.",
     },
     Key {
         name: "observability.log_format",

@@ -67,6 +67,8 @@ fn budgets_follow_the_memory_of_the_machine() {
     assert_eq!(with(Some(10 * GIB)).limits.request_bytes_in_flight, GIB);
     assert_eq!(with(None).storage.memory_budget, GIB / 2);
     assert_eq!(with(Some(128 << 20)).storage.memory_budget, 64 << 20, "the minimum");
+    let memories = [Some(128 << 20), Some(GIB), Some(8 * GIB), None];
+    assert_eq!(memories.map(|it| with(it).limits.connections), [1_000, 3_276, 20_000, 20_000]);
 }
 
 #[test]
