@@ -114,6 +114,11 @@ impl NodeProcess {
         self.child.is_some()
     }
 
+    /// Returns the process id while the process runs.
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref()?.id()
+    }
+
     /// Returns the exit status and log tail if the process has exited, or `None` while it runs.
     pub fn exit_report(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;

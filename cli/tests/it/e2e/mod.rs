@@ -16,6 +16,7 @@ mod join;
 mod kill_all;
 mod lock;
 mod log_reader;
+mod memory;
 mod moves;
 mod python;
 mod ranges;
