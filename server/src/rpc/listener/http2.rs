@@ -62,8 +62,8 @@ pub(super) fn server() -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
 
-/// Returns `stream`, whose task now yields after a turn of reading. Otherwise every connection
-/// would read its whole window into memory before any call could count or refuse those bytes.
+/// Returns `stream`, whose task now yields after a turn of reading. Otherwise h2 would read all
+/// that a stall has left in the socket before any call begins, and any number may be cancelled.
 pub(super) fn in_turns(stream: Box<dyn Stream>) -> Box<dyn Stream> {
     Box::new(InspectReader::new(stream, |bytes: &[u8]| {
         for _ in 0..bytes.len() / BYTES_PER_OPERATION {

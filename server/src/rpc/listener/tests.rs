@@ -140,6 +140,16 @@ async fn stalled_stream_does_not_block_its_connection() {
     stalled.abort();
 }
 
+/// Serves one connection without a listener.
+fn spawn_serve(stream: Box<dyn Stream>, handler: Handler) {
+    let slot = ConnectionLimiter::new(1, Arc::new(RealFs)).try_acquire().unwrap();
+    let (address, stranger, age, closing) = Default::default();
+    let (_, retired) = watch::channel(false);
+    let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing, retired };
+    let routes = Arc::new(ArcSwap::from_pointee(handler));
+    tokio::spawn(serve(stream, Channel::plain(), admitted, routes));
+}
+
 /// A writer that records the size of each write.
 struct Recorded(WriteHalf<DuplexStream>, Arc<Mutex<Vec<usize>>>);
 
@@ -185,12 +195,7 @@ async fn a_small_response_takes_one_write_and_a_large_one_two() {
     let (client, server) = tokio::io::duplex(1 << 20);
     let ((reader, writer), writes) = (tokio::io::split(server), Arc::new(Mutex::default()));
     let stream = Box::new(tokio::io::join(reader, Recorded(writer, writes.clone())));
-    let slot = ConnectionLimiter::new(1, Arc::new(RealFs)).try_acquire().unwrap();
-    let (address, stranger, age, closing) = Default::default();
-    let (_, retired) = watch::channel(false);
-    let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing, retired };
-    let routes = Arc::new(ArcSwap::from_pointee(handler));
-    tokio::spawn(serve(stream, Channel::plain(), admitted, routes));
+    spawn_serve(stream, handler);
     let opened = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
     let (mut sender, connection) = opened.await.unwrap();
     tokio::spawn(connection);
@@ -254,11 +259,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-async fn connect(server: &Server) -> Box<dyn Stream> {
-    let mut client = RealNet.connect(&server.address).await.expect("it listens");
-    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
-    client.write_all(&preface.concat()).await.unwrap();
-    client
+fn preface() -> Vec<u8> {
+    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
 }
 
 /// Returns the frames of a health check, in the order of gRPC's C core.
@@ -284,7 +286,8 @@ async fn read_frame(from: &mut Box<dyn Stream>) -> Option<(u8, u32, Vec<u8>)> {
 #[tokio::test]
 async fn call_sent_behind_the_acknowledgement_of_goaway_is_served() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::ZERO).await;
-    let mut client = connect(&server).await;
+    let mut client = RealNet.connect(&server.address).await.expect("it listens");
+    client.write_all(&preface()).await.unwrap();
     let (mut answered, mut goaway) = (false, Vec::new());
     while let Some((kind, stream, payload)) = read_frame(&mut client).await {
         match kind {
@@ -301,17 +304,21 @@ async fn call_sent_behind_the_acknowledgement_of_goaway_is_served() {
     assert!(answered);
 }
 
-/// The server shares the test's thread, so it finds the calls in its socket as after a stall.
 #[tokio::test]
 async fn calls_that_time_out_during_a_stall_leave_their_connection_open() {
     const CANCEL: u32 = 8;
-    const PATIENT: u32 = 20_001;
-    let server = server(8, None, Duration::ZERO).await;
-    let mut client = connect(&server).await;
-    let timed_out =
-        |stream| [call_frames(stream), frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())];
+    const PATIENT: u32 = 60_001;
+    let (client, server) = tokio::io::duplex(1 << 20);
+    let mut client: Box<dyn Stream> = Box::new(client);
+    client.write_all(&preface()).await.unwrap();
+    // The shortest call: POST, http and the path `/` by index.
+    let timed_out = |stream| {
+        let reset = frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
+        [frame(HEADERS, 4, stream, b"\x83\x86\x84"), reset]
+    };
     let calls = (1..PATIENT).step_by(2).flat_map(timed_out).chain([call_frames(PATIENT)]);
     client.write_all(&calls.collect::<Vec<_>>().concat()).await.unwrap();
+    spawn_serve(Box::new(server), Routes::new(Health::new().await.1).into());
     loop {
         let (kind, stream, payload) = read_frame(&mut client).await.expect("it stays open");
         assert_ne!(kind, GOAWAY, "{}", payload.escape_ascii());
