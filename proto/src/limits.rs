@@ -176,7 +176,7 @@ const PART_OVERHEAD_BYTES: usize = 192;
 const MESSAGE_OVERHEAD_BYTES: usize = 64 * KIB + SESSION_TOKEN_BYTES_MAX + PIPELINE_FRAME_BYTES;
 
 /// Maximum encoded gRPC message on both sides, derived from the limits above. tonic's default of 4
-/// MiB would reject a full batch. Beyond: the codec fails with `OUT_OF_RANGE`.
+/// MiB would reject a full batch. Beyond: `TOO_LARGE`, before the node reads the request.
 pub const MESSAGE_BYTES_MAX: usize = MESSAGE_OVERHEAD_BYTES
     + max_of(&[
         BATCH_BYTES_MAX + BATCH_OPERATIONS_MAX * PART_OVERHEAD_BYTES,
