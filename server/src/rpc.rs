@@ -10,7 +10,7 @@
 //! map and keyspaces. `admin`, `access`, `backup`, `diagnosis` and `recovery` serve operators, and
 //! [`health`] and [`http`] serve probes and metrics.
 //!
-//! [`Router::serve_client`]: coracle_server_request::router::Router::serve_client
+//! [`Router::serve_client`]: coracle_server_request::route::Router::serve_client
 
 pub mod http;
 mod arrivals;

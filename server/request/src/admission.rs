@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use window::{LATENCY_TARGET, Load, Window};
 
-use super::context::Origin;
+use crate::call::context::Origin;
 
 /// Retry delay sent with `OVERLOADED`: longer than most requests take, shorter than any timeout.
 const RETRY_AFTER: Duration = Duration::from_millis(100);

@@ -27,8 +27,6 @@ mod lanes;
 mod round;
 mod coordinator;
 mod recovery;
-pub(crate) mod locked;
-mod authorize;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -42,7 +40,7 @@ use coracle_storage_env::failpoint::Failpoint;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::router::Router;
+use crate::route::Router;
 
 /// Pause before a prepare or a commit that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -85,7 +83,7 @@ impl Transactions {
 impl Router {
     /// Returns a number of leases, the unit of the protocol's timeouts. A shorter lease counts as
     /// the clock bound, because deadlines are compared across clocks.
-    fn leases(&self, count: u32) -> Duration {
+    pub(crate) fn leases(&self, count: u32) -> Duration {
         self.parts.lease.max(CLOCK_BOUND) * count
     }
 

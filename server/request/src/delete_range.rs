@@ -23,6 +23,7 @@
 //! for it. An idle delete-range releases its request ids ([`DeleteRange::release_ids`]).
 
 mod fence;
+pub(crate) mod step;
 mod stream;
 
 use std::collections::BTreeMap;
@@ -42,11 +43,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::StreamExt;
 use prost::Message;
 
-use super::context::RequestContext;
-use super::error::{self, mismatched};
-use super::request_ids::IssuedId;
-use super::router::Router;
-use super::shard_request::open_keyspace;
+use crate::call::context::RequestContext;
+use crate::call::error::{self, mismatched};
+use crate::call::request_ids::IssuedId;
+use crate::route::Router;
+use crate::route::shard_request::open_keyspace;
 
 pub use stream::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
 

@@ -14,7 +14,6 @@
 //! Both read their keys through `walk`.
 
 mod fixer;
-mod holds;
 mod leader;
 pub mod attached;
 mod ranges;

@@ -25,13 +25,13 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::commit::locked::locked;
-use super::context::{Origin, RequestContext};
-use super::error::{ServeError, mismatched};
-use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
-use super::rings;
-use super::router::{Router, VERSION_AHEAD_MS};
-use super::shard_request::{ShardOp, ShardRequest, open_keyspace};
+use crate::call::context::{Origin, RequestContext};
+use crate::call::error::{ServeError, mismatched};
+use crate::route::locked::locked;
+use crate::route::rings;
+use crate::route::shard_request::{ShardOp, ShardRequest, open_keyspace};
+use crate::route::{Router, VERSION_AHEAD_MS};
+use crate::scan::fix_version::{FAN_OUT_MAX, retry_stale_routes};
 
 /// Records per import, which bound the time to apply its entry. More are refused with `TOO_LARGE`.
 const RECORDS_MAX: usize = 65_536;
@@ -197,7 +197,7 @@ fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportA
 }
 
 /// Validates a part under the map of the node that sends or serves it.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     map: &ShardMap,
     part: &v1::ImportArcRequest,
     origin: Origin,
@@ -240,7 +240,7 @@ pub(super) fn resolve(
 /// Refuses a keyspace whose keys the group would drop as out of range. A split or merge of a
 /// release up to 0.5 has stored the rule for whole keys under each id that the map lacked, and a
 /// standby gets such an id once its primary's backup stops leaving the keyspace out.
-pub(super) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result<(), Fault> {
+pub(crate) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result<(), Fault> {
     match map.keyspace_by_id(KeyspaceId(part.keyspace)).zip(group.entity_rule(part.keyspace)) {
         Some((keyspace, stored)) if keyspace.rule != stored && !part.is_restore() => {
             let message = format!(
@@ -257,7 +257,7 @@ pub(super) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result
 }
 
 /// Refuses a version from the future, which the sending node lets pass while its clock is wrong.
-pub(super) fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
+pub(crate) fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
     router.parts.clock.check()?;
     if HybridTime(part.highest_version()).ms() > router.now_ms() + VERSION_AHEAD_MS {
         return Err(GroupError::ClockOutOfBound.into());
@@ -266,7 +266,7 @@ pub(super) fn check_version(router: &Router, part: &Import) -> Result<(), ServeE
 }
 
 /// Serves a part on the local replica. That of a restore is read back.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     group: &Group,
     part: Import,
     deadline: Instant,

@@ -29,15 +29,15 @@ use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use tokio::time::Instant;
 
-use crate::context::Origin;
-use crate::error::ServeError;
-use crate::growth::Growth;
-use crate::request_ids::required_id;
-use crate::response;
-use crate::router::Router;
-pub use crate::shard_request::queue_keyspace_name as keyspace_name;
-use crate::shard_request::{self, ShardOp, ShardRequest};
-use crate::trace::RequestTrace;
+use crate::call::context::Origin;
+use crate::call::error::ServeError;
+use crate::call::growth::Growth;
+use crate::call::request_ids::required_id;
+use crate::call::response;
+use crate::call::trace::RequestTrace;
+use crate::route::Router;
+pub use crate::route::shard_request::queue_keyspace_name as keyspace_name;
+use crate::route::shard_request::{self, ShardOp, ShardRequest};
 pub use entry::wait_within;
 pub(crate) use line::Lines;
 
@@ -278,7 +278,7 @@ impl Attempt<'_> {
     fn now_ms(&self) -> Result<u64, ServeError> {
         self.router.parts.clock.check()?;
         if Instant::now() >= self.deadline {
-            return Err(crate::error::expired().into());
+            return Err(crate::call::error::expired().into());
         }
         Ok(self.router.queue_time_ms(self.group))
     }

@@ -27,7 +27,8 @@
 
 mod lanes;
 mod merge;
-pub(crate) mod renewal;
+pub(crate) mod page;
+pub mod fix_version;
 mod stream;
 
 use std::sync::Arc;
@@ -44,11 +45,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::admission::{Reservation, ScanSlot};
-use super::context::RequestContext;
-use super::router::Router;
-use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
-use super::shard_request::open_keyspace;
+use crate::call::context::RequestContext;
+use crate::route::Router;
+use crate::route::shard_request::open_keyspace;
 use lanes::{ScanLanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
+use page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
 
 pub use stream::{IDLE_MAX, RELEASE_AFTER, ScanStream, open};
 

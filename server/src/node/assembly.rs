@@ -16,14 +16,14 @@ use coracle_server_control::node_backup::{Uploader, UploaderParts};
 use coracle_server_control::records::Records;
 use coracle_server_control::{ControlParts, ControlPlane};
 use coracle_server_request::admission::Admission;
+use coracle_server_request::call::request_ids::RequestIds;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
 use coracle_server_request::feed::watch::Watches;
-use coracle_server_request::request_ids::RequestIds;
-use coracle_server_request::router::{self, Router};
+use coracle_server_request::route::{Router, RouterParts};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
 use coracle_storage_env::fs::Fs;
@@ -299,7 +299,7 @@ fn new_router(
 ) -> Arc<Router> {
     let config = &ctx.parts.config;
     let limits = &config.limits;
-    Router::new(router::RouterParts {
+    Router::new(RouterParts {
         node,
         map: ctx.map.clone(),
         source: Arc::new(LocalMapSource(control.clone())),

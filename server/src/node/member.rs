@@ -10,7 +10,7 @@ use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::Watches;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_storage::log::{Damage, Log, Recovery};
 
 use super::catch_up::CatchUp;

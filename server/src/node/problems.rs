@@ -17,10 +17,10 @@ use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
 use coracle_server_base::rounds::FailingRound;
 use coracle_server_diagnosis::{Problem, fellow_nodes, span};
+use coracle_server_request::call::growth::Growth;
 use coracle_server_request::feed::queues::QueueStats;
 use coracle_server_request::feed::retention::SubscriptionLag;
-use coracle_server_request::growth::Growth;
-use coracle_server_request::router::WriteGate;
+use coracle_server_request::route::WriteGate;
 use coracle_storage_env::fs::Space;
 
 use super::context::NodeContext;

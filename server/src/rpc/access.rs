@@ -14,9 +14,9 @@ use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, peer};
 use coracle_server_control::ControlPlane;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::feed::letters;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_security::access::{
     self, ALL_KEYSPACES, ALL_KEYSPACES_NAME, Access, Caller, Keys, Need, Rights, change,
 };

@@ -16,7 +16,7 @@ use coracle_proto::shard_map::Keyspace;
 use coracle_proto::v1::backup_service_server::BackupService;
 use coracle_proto::v1::{self, RestoreStep, Role};
 use coracle_server_control::ControlPlane;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_security::access::{ALL_KEYSPACES_NAME, Caller, Keys, Need, Rights};
 use prost::Message;
 use tokio::time::Instant;

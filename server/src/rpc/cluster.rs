@@ -12,9 +12,9 @@ use coracle_proto::shard_map::{
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
 use coracle_proto::{cluster, limits, v1};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::feed::subscriptions::check_settings;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_security::access::{ALL_KEYSPACES, Caller, Keys, Need};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::import_service_server::ImportService;
 use coracle_proto::v1::{self, Role};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::import::{charge, import};
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_security::access::{Caller, Need};
 use tonic::{Request, Response, Status};
 

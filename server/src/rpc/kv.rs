@@ -1,5 +1,5 @@
 //! Implements the gRPC key-value service: parses metadata, records metrics and converts errors to
-//! statuses. [`coracle_server_request::router`] serves the requests.
+//! statuses. [`coracle_server_request::route`] serves the requests.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::{Consistency, Method};
 use coracle_server_request::admission::Share;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
+use coracle_server_request::call::error::mismatched;
 use coracle_server_request::delete_range::{self, DeleteRange, DeleteStream};
-use coracle_server_request::error::mismatched;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_request::scan::{self, Scan, ScanStream};
 use coracle_server_security::access::Caller;
 use coracle_storage_env::Exec;

@@ -11,9 +11,9 @@ use coracle_backup::load::{self, File, LOADS_MAX, LoadError, ROUND_BYTES_MAX, Si
 use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys};
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 use coracle_proto::v1;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::import::{charge, import};
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use coracle_server_security::access::Caller;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;

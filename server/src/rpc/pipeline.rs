@@ -1,5 +1,5 @@
 //! Implements the pipeline stream: runs a bounded number of operations concurrently through
-//! [`coracle_server_request::router`], each with its own timeout, and responds in completion order.
+//! [`coracle_server_request::route`], each with its own timeout, and responds in completion order.
 //!
 //! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
 //! its permit forever. Three limits bound what a caller can hold. Reading stops at
@@ -32,11 +32,11 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Stage;
 use coracle_server_request::admission::{Admission, Permit, Reservation, Share};
-use coracle_server_request::context::RequestContext;
-use coracle_server_request::get_batch::GetBatch;
-use coracle_server_request::put_batch::{PutBatch, PutResult, group_puts};
-use coracle_server_request::response::{payload_bytes, to_pipeline, value_bytes};
-use coracle_server_request::router::Router;
+use coracle_server_request::call::context::RequestContext;
+use coracle_server_request::call::response::{payload_bytes, to_pipeline, value_bytes};
+use coracle_server_request::get::run::GetBatch;
+use coracle_server_request::route::Router;
+use coracle_server_request::write::run::{PutBatch, PutResult, group_puts};
 use coracle_server_security::access::{Caller, Rights};
 use coracle_storage_env::Exec;
 use futures_util::FutureExt;

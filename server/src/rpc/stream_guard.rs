@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::authorize::{audit, charge, check_grants, is_audited, keyspace_name};
-use coracle_server_request::context::RequestContext;
-use coracle_server_request::router::Router;
+use coracle_server_request::call::context::RequestContext;
+use coracle_server_request::entry::authorize::{
+    audit, charge, check_grants, is_audited, keyspace_name,
+};
+use coracle_server_request::route::Router;
 use coracle_server_security::access::{Caller, DataResult, Rights};
 use coracle_server_security::limit::Turn;
 

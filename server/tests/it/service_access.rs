@@ -20,7 +20,7 @@ use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{request_bytes, response_bytes};
 use coracle_server_base::clock::RealClock;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_security::access::{Access, AccessParts, Caller};
 use coracle_server_security::audit::{Audit, Destination};
 use coracle_server_security::tls::Channel;

@@ -21,7 +21,7 @@ use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::health::{Health, HealthStatus, reflection};
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{cluster_check, request_bytes, response_bytes};
-use coracle_server_request::context::{NO_FORWARD, RequestContext};
+use coracle_server_request::call::context::{NO_FORWARD, RequestContext};
 use coracle_server_request::scan::RELEASE_AFTER;
 use coracle_server_security::access::{Access, AccessParts};
 use coracle_storage_env::exec::RealExec;

@@ -10,7 +10,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use futures_util::future::join_all;
 use futures_util::stream;

@@ -29,8 +29,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::batch::{Batch, Part};
 use super::pace::Timeouts;
 use super::{RETRY_PAUSE, decision};
-use crate::router::Router;
-use crate::{error, rings};
+use crate::call::error;
+use crate::route::Router;
+use crate::route::rings;
 
 /// Leases after which a step that the router has given up on is not sent again. With the router's
 /// own retries, they cover an election.

@@ -12,9 +12,9 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
 use coracle_storage_env::Mutant;
 
-use crate::context::Origin;
-use crate::request_ids::required_id;
-use crate::shard_request::{
+use crate::call::context::Origin;
+use crate::call::request_ids::required_id;
+use crate::route::shard_request::{
     ShardOp, ShardRequest, at_entity, open_keyspace, operation_of, recreated_keyspace,
 };
 

@@ -37,9 +37,9 @@ use super::home::confirm_leadership;
 use super::lanes::{Demand, Exit, ROUND_BYTES_MAX, Waiter};
 use super::round::Lane;
 use super::{OVERLOADED_LEASES, RETRY_PAUSE, batch_name, decision, one_entry};
-use crate::context::RequestContext;
-use crate::error::{self, ServeError};
-use crate::router::Router;
+use crate::call::context::RequestContext;
+use crate::call::error::{self, ServeError};
+use crate::route::Router;
 
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;

@@ -13,7 +13,7 @@ use coracle_raft::command::{Cause, Committed, Decision, Entity, Refusal, StepOut
 use prost::Message;
 
 use super::batch::Batch;
-use crate::response::{rejection, served_at, with_position};
+use crate::call::response::{rejection, served_at, with_position};
 
 /// Returns whether an error would meet the batch under a new id too. Any other must become an
 /// abort: stored under its own reason, it would have clients retry the same id for ever.

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use super::ballot::Locked;
 use super::batch::{Batch, Part, check_open};
 use super::decision;
-use crate::context::Origin;
-use crate::error::{self, ServeError};
-use crate::growth::growth_of;
-use crate::router::Router;
+use crate::call::context::Origin;
+use crate::call::error::{self, ServeError};
+use crate::call::growth::growth_of;
+use crate::route::Router;
 
 impl Router {
     /// Proposes a commit that has `bytes` of operations, and waits as long as `pace` allows.

@@ -15,8 +15,8 @@ use coracle_raft::group::Group;
 
 use super::batch::Batch;
 use super::decision;
-use crate::context::RequestContext;
-use crate::router::Router;
+use crate::call::context::RequestContext;
+use crate::route::Router;
 
 /// Returns the commit that decides a batch by itself on its home's shard, or `None` if the batch
 /// needs a coordinator.

@@ -25,8 +25,8 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{BatchName, batch_name};
-use crate::rings;
-use crate::router::Router;
+use crate::route::Router;
+use crate::route::rings;
 
 /// Age in leases from which a lock past its deadline is a problem. With the usual span, recovery
 /// after one death takes at most twelve.

@@ -31,8 +31,8 @@ use super::ballot::{Ballot, Locked};
 use super::batch::{Batch, Part};
 use super::lanes::{Claims, Demand, Exit, LaneName, Waiter};
 use super::{OVERLOADED_LEASES, RETRY_PAUSE, batch_name};
-use crate::request_ids::required_id;
-use crate::router::Router;
+use crate::call::request_ids::required_id;
+use crate::route::Router;
 
 /// The entries for which the oldest round waits at an entity: a rival's three, and a plain write.
 const TURN_ENTRIES: u32 = 4;

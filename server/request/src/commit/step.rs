@@ -24,14 +24,14 @@ use tokio::time::{Instant, sleep_until};
 use super::batch::check_open;
 use super::batch_name;
 use super::step_list::fits_list;
-use crate::context::{Origin, RequestContext};
-use crate::delete_step::check_ranges;
-use crate::error::{ServeError, mismatched};
-use crate::growth::growth_of;
-use crate::response::rejection;
-use crate::rings;
-use crate::router::Router;
-use crate::shard_request::{ShardOp, ShardRequest, at_entity};
+use crate::call::context::{Origin, RequestContext};
+use crate::call::error::{ServeError, mismatched};
+use crate::call::growth::growth_of;
+use crate::call::response::rejection;
+use crate::delete_range::step::check_ranges;
+use crate::route::Router;
+use crate::route::rings;
+use crate::route::shard_request::{ShardOp, ShardRequest, at_entity};
 
 /// Period at whose end records are deleted, so that many share one log entry. Nobody waits for
 /// that. A shard would have to commit 500,000 batches a second to reach its limit of records.

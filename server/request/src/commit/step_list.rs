@@ -25,12 +25,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::step;
-use crate::context::{Origin, RequestContext};
-use crate::error::mismatched;
+use crate::call::context::{Origin, RequestContext};
+use crate::call::error::mismatched;
 use crate::feed::peers::decode_error;
-use crate::rings;
-use crate::router::Router;
-use crate::target::{AttemptHistory, RouteTarget, choose_target};
+use crate::route::Router;
+use crate::route::rings;
+use crate::route::target::{AttemptHistory, RouteTarget, choose_target};
 
 /// Steps per list; further ones begin another.
 const LIST_STEPS_MAX: usize = 64;
@@ -296,7 +296,8 @@ mod tests {
         let request = peer::StepsRequest { steps, shard: 1, timeout_ms: 1 };
         assert!(is_steps_request(&request.encode_to_vec()));
         // A node that is starting refuses any request like this.
-        let refusal: v1::PipelineResponse = crate::response::to_pipeline(0, Err(mismatched()));
+        let refusal: v1::PipelineResponse =
+            crate::call::response::to_pipeline(0, Err(mismatched()));
         let response = peer::StepsResponse::decode(&refusal.encode_to_vec()[..]).unwrap();
         assert!(response.results.is_empty());
     }

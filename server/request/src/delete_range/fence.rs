@@ -13,10 +13,10 @@ use coracle_proto::shard_map::RingId;
 use coracle_proto::token::DeleteToken;
 use coracle_proto::{ring, v1};
 
-use crate::context::RequestContext;
-use crate::error::{self, mismatched};
-use crate::fix_version::{self, ShardVersion};
-use crate::router::Router;
+use crate::call::context::RequestContext;
+use crate::call::error::{self, mismatched};
+use crate::route::Router;
+use crate::scan::fix_version::{self, ShardVersion};
 
 /// Maximum attempts while shards keep changing; the last error is then returned.
 const ATTEMPTS_MAX: u32 = 8;

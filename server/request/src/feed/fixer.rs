@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::read;
+use crate::get::read;
 
 /// Average time between two fixed versions of a node: 50 a second, a twentieth of a core. Further
 /// shards wait, and resolved versions lag.

@@ -25,11 +25,12 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::fixer::Fixer;
-use super::holds::WatchHolds;
-use crate::error::{self, LeaderHint, ServeError};
-use crate::router::Router;
-use crate::target::leader_in;
-use crate::{response, rings};
+use crate::call::error::{self, LeaderHint, ServeError};
+use crate::call::response;
+use crate::holds::watches::WatchHolds;
+use crate::route::Router;
+use crate::route::rings;
+use crate::route::target::leader_in;
 
 /// The leader's side of the feed.
 pub(super) struct Leader {

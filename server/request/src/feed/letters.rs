@@ -16,8 +16,8 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::walk::visit;
-use crate::context::RequestContext;
-use crate::router::Router;
+use crate::call::context::RequestContext;
+use crate::route::Router;
 
 /// Time after which a call reads no further. The next one continues there.
 const SLICE: Duration = Duration::from_secs(1);

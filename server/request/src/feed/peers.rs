@@ -20,9 +20,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::attached::AttachedPage;
 use super::leader::{Leader, cursor_of, encode_error};
 use super::poll;
-use crate::error::{self, mismatched};
-use crate::router::{ForwardError, Router};
-use crate::target::{AttemptHistory, RouteTarget, choose_target};
+use crate::call::error::{self, mismatched};
+use crate::route::target::{AttemptHistory, RouteTarget, choose_target};
+use crate::route::{ForwardError, Router};
 
 /// Time for a node to answer, beyond a poll's wait. It then counts as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -360,7 +360,7 @@ fn unreachable(node: NodeId, why: &str) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::response::to_pipeline;
+    use crate::call::response::to_pipeline;
 
     #[test]
     fn a_polled_page_does_not_keep_its_response_in_memory() {

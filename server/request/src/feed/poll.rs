@@ -39,8 +39,8 @@ use tokio_util::sync::CancellationToken;
 use super::attached::{self, AttachedPage};
 use super::leader::{Leader, check_ring, encode_error, is_serving, position, serve_error};
 use super::ranges;
-use crate::error::ServeError;
-use crate::rings;
+use crate::call::error::ServeError;
+use crate::route::rings;
 
 /// Bytes of keys in one response, a quarter of the forward lane. The shards get equal shares, and
 /// one that exceeds its share is skipped.

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::peers::FeedPeers;
 use super::walk::{self, RULE};
-use crate::context::RequestContext;
-use crate::rings;
+use crate::call::context::RequestContext;
+use crate::route::rings;
 
 /// Shortest wait between rounds.
 const INTERVAL: Duration = Duration::from_secs(10);

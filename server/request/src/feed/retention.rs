@@ -16,8 +16,6 @@
 //! Those of scans (see `scan_holds`) are added at once, and raised only in a round.
 //! All of them yield by one rule (see `room`).
 
-mod backups;
-mod room;
 mod rounds;
 mod sharing;
 mod stalls;
@@ -43,19 +41,20 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::holds::watchable_history_ms;
 use super::leader::is_serving;
 use super::peers::FeedPeers;
 use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
 use super::walk;
-use crate::fix_version::FAN_OUT_MAX;
-use crate::holders::Holder;
-use crate::rings;
-use crate::scan::renewal;
-use crate::scan_holds::{is_for_scans, is_only_for_scans};
-pub use backups::AskBackupCursor;
-use backups::Need;
-pub use room::FullDisks;
+pub use crate::holds::backups::AskBackupCursor;
+use crate::holds::backups::{self, Need};
+use crate::holds::names::Holder;
+use crate::holds::renewal;
+use crate::holds::room;
+pub use crate::holds::room::FullDisks;
+use crate::holds::scans::{is_for_scans, is_only_for_scans};
+use crate::holds::watches::watchable_history_ms;
+use crate::route::rings;
+use crate::scan::fix_version::FAN_OUT_MAX;
 pub use rounds::SubscriptionLag;
 use rounds::{Report, Rounds};
 use stalls::OBSERVED_LAG;

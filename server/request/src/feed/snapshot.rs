@@ -21,9 +21,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::cursors::Span;
 use super::peers::FeedPeers;
-use crate::context::RequestContext;
-use crate::error;
-use crate::fix_version::{FAN_OUT_MAX, fix, fix_everywhere, retry_stale_routes};
+use crate::call::context::RequestContext;
+use crate::call::error;
+use crate::scan::fix_version::{FAN_OUT_MAX, fix, fix_everywhere, retry_stale_routes};
 
 /// Timeout of one round. It outlasts an election.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);

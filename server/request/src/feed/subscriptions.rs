@@ -22,9 +22,9 @@ use coracle_proto::shard_map::{
 use coracle_proto::v1;
 
 use super::walk::{self, NAME_MAX, RULE};
-use crate::context::RequestContext;
-use crate::router::Router;
-use crate::scan_page::entry_bytes;
+use crate::call::context::RequestContext;
+use crate::route::Router;
+use crate::scan::page::entry_bytes;
 
 /// Timeout of one scan.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 
 use super::peers::FeedPeers;
-use crate::context::RequestContext;
-use crate::router::Router;
+use crate::call::context::RequestContext;
+use crate::route::Router;
 use crate::scan::Scan;
 
 /// The entity rule of both keyspaces: each subscription or queue is one entity.

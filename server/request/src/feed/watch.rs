@@ -33,8 +33,8 @@ use super::peers::FeedPeers;
 use super::reads::Reads;
 use super::registry::{Registry, Selection, WatchId, check_count};
 use super::snapshot::Snapshots;
-use crate::context::{Origin, RequestContext};
-use crate::shard_request::open_keyspace;
+use crate::call::context::{Origin, RequestContext};
+use crate::route::shard_request::open_keyspace;
 
 /// The watches of a node.
 pub struct Watches {

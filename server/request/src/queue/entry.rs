@@ -17,8 +17,8 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::context::RequestContext;
-use crate::router::{ForwardError, Router};
+use crate::call::context::RequestContext;
+use crate::route::{ForwardError, Router};
 use crate::scan::Scan;
 
 /// Time that a wait leaves of its call's deadline, for its answer and a take. It is at most half.
@@ -44,8 +44,8 @@ impl Router {
     pub fn stamp_push(&self, id: Option<v1::RequestId>) -> Result<(u64, u128), Fault> {
         // With a wrong clock, the task might never come due.
         let checked = self.parts.clock.check();
-        checked.map_err(|error| crate::error::from_group(None, META_SHARD, None, error))?;
-        Ok((self.now_ms(), pushed_id(&id.ok_or_else(crate::authorize::missing_request_id)?)))
+        checked.map_err(|error| crate::call::error::from_group(None, META_SHARD, None, error))?;
+        Ok((self.now_ms(), pushed_id(&id.ok_or_else(crate::entry::authorize::missing_request_id)?)))
     }
 
     /// Returns the first key of a queue, which shows that it was created or has tasks.

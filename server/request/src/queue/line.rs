@@ -23,10 +23,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::Attempt;
 use super::head::{Head, due_prefix};
 use super::waiters::{Place, Waiters, Woken};
-use crate::error::ServeError;
-use crate::router::Router;
-use crate::scan_page::{PageSpec, read_page};
-use crate::shard_request::recreated_keyspace;
+use crate::call::error::ServeError;
+use crate::route::Router;
+use crate::route::shard_request::recreated_keyspace;
+use crate::scan::page::{PageSpec, read_page};
 
 /// Lines of a node, each with a task. A call that needs another gets `OVERLOADED`.
 const LINES_MAX: usize = 20_000;

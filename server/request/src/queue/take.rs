@@ -12,9 +12,9 @@ use prost::Message;
 
 use super::line::Claim;
 use super::{Attempt, Get, Noted};
-use crate::commit::locked::locked;
-use crate::error::ServeError;
-use crate::response;
+use crate::call::error::ServeError;
+use crate::call::response;
+use crate::route::locked::locked;
 
 /// Time after a take for which its retry is awaited after an outage: that for which a shard keeps
 /// the take's result.

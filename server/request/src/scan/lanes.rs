@@ -18,13 +18,13 @@ use coracle_storage_env::Exec;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::oneshot;
 
+use super::fix_version::{self, FAN_OUT_MAX, ShardVersion};
 use super::merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
+use super::page::{PAGE_BYTES_MIN, entry_bytes, page_entries};
 use crate::admission::Reservation;
-use crate::context::RequestContext;
-use crate::error::mismatched;
-use crate::fix_version::{self, FAN_OUT_MAX, ShardVersion};
-use crate::router::Router;
-use crate::scan_page::{PAGE_BYTES_MIN, entry_bytes, page_entries};
+use crate::call::context::RequestContext;
+use crate::call::error::mismatched;
+use crate::route::Router;
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
 /// overlap, background fetches included. Small entries take twice that in memory, and as much again

@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use coracle_proto::v1;
 
-use crate::scan_page::entry_bytes;
+use super::page::entry_bytes;
 
 /// Memory per entry in addition to its key and value; it dominates for small entries.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 128;

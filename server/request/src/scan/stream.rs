@@ -15,17 +15,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Scan;
-use super::renewal::{CHECK_INTERVAL, is_old};
-use crate::context::Reading;
-use crate::router::Router;
-use crate::scan_holds::ScanId;
+use crate::call::context::Reading;
+use crate::holds::renewal::{CHECK_INTERVAL, is_old};
+use crate::holds::scans::ScanId;
+use crate::route::Router;
 
 /// Idle time after which a scan drops prefetched data and counts as paused. Longer than any client
 /// round trip, so an active reader never waits for a reread.
 pub const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Idle time after which a scan ends and frees its slot. Far longer than a live reader
 /// pauses, and as long as the shards keep its version.
-pub const IDLE_MAX: Duration = crate::scan_holds::KEEP;
+pub const IDLE_MAX: Duration = crate::holds::scans::KEEP;
 
 type PageResult = Result<Option<v1::ScanResponse>, Fault>;
 

@@ -14,7 +14,7 @@ use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{DEFAULT_RING_ID, ShardId};
 use coracle_proto::v1;
 use coracle_raft::command::Settings;
-use coracle_server_request::context::{Origin, RequestContext};
+use coracle_server_request::call::context::{Origin, RequestContext};
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;

@@ -14,7 +14,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;

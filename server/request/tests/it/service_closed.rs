@@ -14,7 +14,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Settings;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use coracle_server_request::import::import;
 use coracle_server_request::scan::Scan;

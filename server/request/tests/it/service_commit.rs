@@ -19,7 +19,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_security::access::{Access, AccessParts, Caller};
 use coracle_server_security::tls::Channel;
 use coracle_storage::ReplicaId;

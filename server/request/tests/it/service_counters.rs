@@ -7,7 +7,7 @@ use coracle_proto::reason::Reason;
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 
 use crate::service_harness::{Nodes, get, key_on, put};
 

@@ -11,7 +11,7 @@ use coracle_proto::token::DeleteToken;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{entity, v1};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::{self, DeleteRange};
 use coracle_server_request::scan::Scan;
 use coracle_storage_env::testing::VirtualExec;

@@ -7,7 +7,7 @@ use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
 use coracle_proto::token::{DeleteToken, ScanToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use coracle_storage::ReplicaId;
 

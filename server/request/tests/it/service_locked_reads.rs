@@ -15,7 +15,7 @@ use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::command::{self, Action, Change, Entity, RequestId, Step};
 use coracle_raft::group::Group;
 use coracle_raft::locks::Lock;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};

@@ -14,7 +14,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::queue_request::Kind;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
 use prost::Message;

@@ -16,7 +16,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::queue_request::Kind;
 use coracle_raft::command::{Action, Entity, RequestId, Step};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;

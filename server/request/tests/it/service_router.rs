@@ -13,7 +13,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{features, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::command::Settings;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::scan::Scan;
 use futures_util::FutureExt;
 use prost::Message;

@@ -10,7 +10,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::scan::{PAGE_TIME, Scan};
 
 use crate::service_harness::{Node, Nodes, key_on, put, shard_of};

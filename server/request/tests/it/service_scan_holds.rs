@@ -10,7 +10,7 @@ use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::scan::{Scan, ScanStream, open};
 use coracle_storage_env::exec::Exec;

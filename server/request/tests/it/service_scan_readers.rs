@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::scan::{IDLE_MAX, RELEASE_AFTER, Scan, ScanStream};
 use coracle_storage_env::exec::{Exec, Job, Task, Wake, WorkerStep};
 use coracle_storage_env::testing::VirtualExec;

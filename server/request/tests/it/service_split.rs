@@ -10,7 +10,7 @@ use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{Split, SplitPlan};
-use coracle_server_request::context::RequestContext;
+use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::import::import;
 use coracle_server_request::scan::Scan;
 use coracle_storage::ReplicaId;

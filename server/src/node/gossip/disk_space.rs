@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
-use coracle_server_request::growth::Growth;
+use coracle_server_request::call::growth::Growth;
 use tokio::time::Instant;
 
 /// Divisor of the reserve below which a disk is critically full ("nearly full" in messages). Its

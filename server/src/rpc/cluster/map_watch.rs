@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::{MarkedMap, ShardMap};
 use coracle_proto::v1;
-use coracle_server_request::router::Router;
+use coracle_server_request::route::Router;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;

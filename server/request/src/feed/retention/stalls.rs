@@ -26,7 +26,7 @@ use coracle_raft::clock::HybridTime;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::context::RequestContext;
+use crate::call::context::RequestContext;
 use crate::feed::peers::FeedPeers;
 use crate::feed::subscriptions::{NAME_BYTES_MAX, keyspace_of};
 use crate::feed::walk;

@@ -1,0 +1,4 @@
+//! Admits requests.
+
+pub mod authorize;
+mod commit;

@@ -1,0 +1,3 @@
+//! Serves writes within one entity.
+
+pub mod run;
