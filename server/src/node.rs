@@ -411,12 +411,11 @@ impl NodeContext {
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
         let loads = Loads::new(member.router.clone(), &self.parts, self.backup_keys.clone());
         let imports = ImportServiceServer::new(ImportApi(member.router.clone(), loads));
-        let feed =
-            Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
-        let queues = QueueServiceServer::new(crate::rpc::queue::Queues::new(member.router.clone()));
+        let feed = Feed::new(member.door.clone(), member.watches.clone(), member.snapshots.clone());
+        let queues = QueueServiceServer::new(crate::rpc::queue::QueueApi::new(member.door.clone()));
         let recovery = RecoveryApi(NodeRecovery::new(self.clone()));
         let limit = MESSAGE_BYTES_MAX;
-        let kv = KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
+        let kv = KvServiceServer::new(Kv::new(member.door.clone(), self.parts.exec.clone()))
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit);
         let routes = common
@@ -446,6 +445,7 @@ impl NodeContext {
         // The cluster id is checked first: another cluster's client must move on, not fail.
         let routes =
             cluster_check::require_cluster(self.guarded(routes), &member.identity.cluster_id);
+        listener.follow_window(admission);
         listener.set_routes(response_bytes::counted(routes, admission, budget_bytes, exec));
         self.member.send_replace(Some(member));
     }

@@ -1,7 +1,7 @@
 //! Serves clients and operators over gRPC and HTTP.
 //!
 //! `listener` accepts client connections, and [`authenticate`] identifies each call's sender. Reads
-//! and writes arrive at [`kv`], which passes a unary call directly to [`Router::serve_client`]. For
+//! and writes arrive at [`kv`], which passes a unary call directly to the data plane's [`Door`]. For
 //! a pipeline stream, `pipeline` queues the operations and passes them on. [`coracle_server_request`]
 //! describes the rest of the path. [`request_bytes`] and [`response_bytes`] count the messages that
 //! are still arriving or not yet sent.
@@ -10,7 +10,7 @@
 //! map and keyspaces. `admin`, `access`, `backup`, `diagnosis` and `recovery` serve operators, and
 //! [`health`] and [`http`] serve probes and metrics.
 //!
-//! [`Router::serve_client`]: coracle_server_request::route::Router::serve_client
+//! [`Door`]: coracle_server_request::entry::Door
 
 pub mod http;
 mod arrivals;
@@ -25,7 +25,6 @@ pub mod response_bytes;
 mod kv_metrics;
 mod pipeline;
 mod rings;
-mod stream_guard;
 pub mod kv;
 pub mod feed;
 pub mod queue;

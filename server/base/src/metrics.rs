@@ -20,7 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 pub use family::Family;
-pub use handles::{Consistency, InFlight, Method, ReadCounters, ReadServed, Stage, Stages};
+pub use handles::{Consistency, Method, ReadCounters, ReadServed, Stage, Stages};
 pub use reference::page;
 
 /// An integer gauge.

@@ -1,9 +1,9 @@
 //! Limits the requests and bytes in flight and the open scans. Nothing is queued: over a limit the
 //! node returns `OVERLOADED` immediately and relies on the caller's backoff.
 //!
-//! Requests share the runtime with Raft. When they delay its timers, the node admits fewer of them,
-//! so that heartbeats and votes stay in time. Long before that, it shrinks the `window` of its
-//! pipelines, so that their callers send nothing that it would have to refuse.
+//! Requests share the runtime with Raft, so a saturated node holds only as many as it can finish in
+//! time: its capacity. It first shrinks the `window` of its callers, so that they send nothing that it
+//! would have to refuse. If the overload lasts, it refuses requests by their [`Priority`].
 
 mod window;
 
@@ -16,16 +16,19 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_raft::lease::Timing;
 use coracle_server_base::lateness::TICK;
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use window::{LATENCY_TARGET, Load, Window};
+use window::{LATENCY_TARGET, Limits, Load, Window};
 
-use crate::call::context::Origin;
+use crate::call::context::{Origin, Priority};
 
 /// Retry delay sent with `OVERLOADED`: longer than most requests take, shorter than any timeout.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The delay for operations beyond a window. A refusal costs a fifth of a put, so a call with the
 /// default timeout should come back at most twice.
 const EXCESS_RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Retry delay of a wait that is refused.
+const WAIT_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of active scans per node. Further scans get `OVERLOADED`.
 const SCANS_ACTIVE_MAX: usize = 256;
 /// Memory held by a scan whose reader has just stalled: one page in the connection's buffer and the
@@ -35,12 +38,6 @@ const STALLED_SCAN_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
 /// stream, and at most a page that the node drops if it needs the room. Further scans get
 /// `OVERLOADED`.
 const OPEN_PER_ACTIVE_SCAN: usize = 16;
-/// Lateness of timers from which requests give way: a heartbeat interval, and a fifth of the lease.
-/// A saturated node with enough processor time stays far below it.
-const DELAY_MAX: Duration = Duration::from_millis(100);
-/// Requests in flight that delay never refuses. They fill batches, and a tenth of a core serves
-/// them within their timeouts. If timers stay late with so few, requests are not the cause.
-const REQUESTS_MIN: usize = 256;
 
 /// Counters and limits for the work in flight on a node.
 ///
@@ -48,20 +45,17 @@ const REQUESTS_MIN: usize = 256;
 /// reservations and scan slots.
 pub struct Admission {
     requests_max: usize,
-    /// Requests in flight from which the node refuses more because its timers run late. It has no
-    /// effect from `requests_max` on.
-    requests_paced: AtomicUsize,
-    /// Whether the previous timer was late.
-    was_late: AtomicBool,
     window: Mutex<Window>,
-    /// The size of `window`, readable without the lock.
+    /// The [`Limits`] of `window`, readable without the lock.
     window_size: AtomicUsize,
-    /// Likewise, [`Window::is_enforced`].
-    is_enforced: AtomicBool,
+    tolerated: AtomicUsize,
+    enforced_capacity: AtomicUsize,
     /// Requests that have ended since the last tick.
     finished: AtomicUsize,
-    /// Pipelines that have an operation in flight.
-    pipelines: AtomicUsize,
+    /// Requests that were refused for lack of room since the last tick.
+    refused: AtomicUsize,
+    /// Pipelines and connections that have an operation in flight.
+    callers: AtomicUsize,
     bytes_max: u64,
     scans_max: usize,
     requests: AtomicUsize,
@@ -77,15 +71,17 @@ impl Admission {
     /// after which long-running requests are left to other nodes.
     pub fn new(requests_max: usize, bytes_max: u64, shutdown: CancellationToken) -> Arc<Admission> {
         let affordable = usize::try_from(bytes_max / 2 / STALLED_SCAN_BYTES).unwrap_or(usize::MAX);
+        // So that the limits of all priorities lie below `requests_max`.
+        let capacity_max = requests_max.div_ceil(4);
         Arc::new(Admission {
             requests_max,
-            requests_paced: AtomicUsize::new(requests_max),
-            was_late: AtomicBool::new(false),
-            window: Mutex::new(Window::new(PIPELINE_IN_FLIGHT_MAX)),
+            window: Mutex::new(Window::new(PIPELINE_IN_FLIGHT_MAX, capacity_max)),
             window_size: AtomicUsize::new(PIPELINE_IN_FLIGHT_MAX),
-            is_enforced: AtomicBool::new(false),
+            tolerated: AtomicUsize::new(PIPELINE_IN_FLIGHT_MAX),
+            enforced_capacity: AtomicUsize::new(usize::MAX),
             finished: AtomicUsize::new(0),
-            pipelines: AtomicUsize::new(0),
+            refused: AtomicUsize::new(0),
+            callers: AtomicUsize::new(0),
             bytes_max,
             scans_max: affordable.clamp(1, SCANS_ACTIVE_MAX),
             requests: AtomicUsize::new(0),
@@ -108,40 +104,23 @@ impl Admission {
         self.starting.store(starting, Ordering::Release);
     }
 
-    /// Adapts the limit on requests to how `late` a periodic timer fired.
-    ///
-    /// From the second late timer in a row, each takes a quarter off the requests in flight; a
-    /// single one may have met a pause. Each timer that is well in time adds an eighth.
-    pub fn follow_delay(&self, late: Duration) {
-        let was_late = self.was_late.swap(late >= DELAY_MAX, Ordering::Relaxed);
-        let (limit, in_flight) = (self.requests_paced.load(Ordering::Relaxed), self.in_flight().0);
-        let next = if late < DELAY_MAX / 2 {
-            limit.saturating_add(limit / 8)
-        } else if late >= DELAY_MAX && was_late && in_flight > REQUESTS_MIN {
-            (limit.min(in_flight) / 4 * 3).max(REQUESTS_MIN)
-        } else {
-            limit
-        };
-        self.requests_paced.store(next.min(self.requests_max), Ordering::Relaxed);
-    }
-
-    /// Adapts the window of pipelines to the load, at a timer that fired `late`.
+    /// Adapts the window and the capacity to the load, at a timer that fired `late`.
     pub fn follow_load(&self, late: Duration, timing: Timing) {
-        let mut window = self.window.lock();
-        let size = window.follow(Load {
+        let Limits { size, tolerated, enforced_capacity } = self.window.lock().follow(Load {
             elapsed: TICK + late,
             late,
             // A forwarded write takes three round trips.
             target: timing.stretch(LATENCY_TARGET, 3),
             finished: self.finished.swap(0, Ordering::Relaxed),
-            in_flight: self.in_flight().0,
-            pipelines: self.pipelines.load(Ordering::Relaxed),
+            demand: self.in_flight().0 + self.refused.swap(0, Ordering::Relaxed),
+            callers: self.callers.load(Ordering::Relaxed),
         });
         self.window_size.store(size, Ordering::Relaxed);
-        self.is_enforced.store(window.is_enforced(), Ordering::Relaxed);
+        self.tolerated.store(tolerated, Ordering::Relaxed);
+        self.enforced_capacity.store(enforced_capacity.unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
-    /// Returns the operations that each pipeline may have in flight, if the load limits them.
+    /// Returns the operations that each caller may have in flight, if the load limits them.
     pub fn window(&self) -> Option<usize> {
         Some(self.window_size.load(Ordering::Relaxed)).filter(|size| *size < PIPELINE_IN_FLIGHT_MAX)
     }
@@ -149,42 +128,53 @@ impl Admission {
     /// Admits a request of `bytes` until the permit is dropped. Also succeeds during shutdown: a
     /// late request has nowhere else to go and is forwarded to the new leader.
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Result<Permit, Fault> {
-        self.admit_all(1, bytes)
+        self.check_capacity(Priority::High, 1)?;
+        self.admit_up_to(1, bytes)
     }
 
     /// Admits one part of a long-running request: a scan page or a delete-range step. Rejects
-    /// clients during shutdown; they resume on another node with their last token. Delay refuses
-    /// no part, because that would end work that is half done.
+    /// clients during shutdown; they resume on another node with their last token. The capacity
+    /// limits no part, because that would end work that is half done.
     pub fn admit_part(self: &Arc<Self>, bytes: u64, origin: Origin) -> Result<Permit, Fault> {
         if origin == Origin::Client && self.shutdown.is_cancelled() {
             return Err(Fault::new(Reason::Draining, "this node is shutting down"));
         }
-        self.take_permit(1, bytes)
+        self.admit_up_to(1, bytes)
     }
 
-    /// Like [`admit`](Self::admit), for several requests that are served as one batch.
-    pub fn admit_all(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
-        // A batch may exceed the paced limit, since its requests would cost more one by one.
-        self.check_pace()?;
-        self.take_permit(requests, bytes)
-    }
-
-    /// Fails if the node lacks the processor time for another request. A caller may check this
-    /// before it spends any on the request.
-    pub fn check_pace(&self) -> Result<(), Fault> {
-        let paced = self.requests_paced.load(Ordering::Relaxed);
-        if paced < self.requests_max && self.requests.load(Ordering::Acquire) >= paced {
-            return Err(overloaded(&format!("{paced} requests while it lacks processor time")));
+    /// Fails if the node lacks the processor time for further `requests` of this priority. They may
+    /// take it beyond its limit, since they would cost more one by one.
+    pub fn check_capacity(&self, priority: Priority, requests: usize) -> Result<(), Fault> {
+        let (times, retry_after) = match priority {
+            Priority::Low => (1, EXCESS_RETRY_AFTER),
+            Priority::Normal => (2, RETRY_AFTER),
+            Priority::High => (3, RETRY_AFTER),
+        };
+        let limit = self.enforced_capacity.load(Ordering::Relaxed).saturating_mul(times);
+        if self.requests.load(Ordering::Acquire) < limit {
+            return Ok(());
         }
-        Ok(())
+        self.refused.fetch_add(requests, Ordering::Relaxed);
+        let fault = overloaded(&format!("{limit} requests while it lacks processor time"));
+        Err(fault.with_retry_after(retry_after))
     }
 
-    fn take_permit(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
-        let add = |current: usize| Some(current + requests).filter(|sum| *sum <= self.requests_max);
-        let added = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
-        added.map_err(|_| overloaded("limits.requests_in_flight"))?;
-        let mut permit = Permit { requests, charge: self.force_reserve(0) };
-        permit.charge(bytes)?;
+    /// Admits as many of `requests` as `limits.requests_in_flight` allows, and at least one.
+    pub(crate) fn admit_up_to(
+        self: &Arc<Self>,
+        requests: usize,
+        bytes: u64,
+    ) -> Result<Permit, Fault> {
+        let room = |current: usize| requests.min(self.requests_max.saturating_sub(current));
+        let add = |current| Some(current + room(current)).filter(|sum| *sum > current);
+        let before = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        let admitted = before.map_or(0, room);
+        if admitted < requests {
+            self.refused.fetch_add(requests - admitted, Ordering::Relaxed);
+        }
+        before.map_err(|_| too_many_requests())?;
+        let mut permit = Permit { requests: admitted, charge: self.force_reserve(0) };
+        permit.charge.resize(bytes)?;
         Ok(permit)
     }
 
@@ -239,6 +229,17 @@ pub struct Reservation {
 }
 
 impl Reservation {
+    /// Returns its size.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Adds bytes that are already allocated, even over the limit.
+    pub(crate) fn force_add(&mut self, bytes: u64) {
+        self.admission.bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.bytes += bytes;
+    }
+
     /// Resizes the reservation. Shrinking always succeeds.
     pub fn resize(&mut self, bytes: u64) -> Result<(), Fault> {
         let Some(extra) = bytes.checked_sub(self.bytes) else {
@@ -262,72 +263,79 @@ impl Drop for Reservation {
     }
 }
 
-/// Admission of one request or batch, released on drop.
+/// Admission of one request or run, released on drop.
 pub struct Permit {
     requests: usize,
     charge: Reservation,
 }
 
 impl Permit {
-    /// Adds the response's bytes to the reservation.
-    pub fn charge(&mut self, bytes: u64) -> Result<(), Fault> {
-        self.charge.resize(self.charge.bytes.saturating_add(bytes))
+    /// Returns the number of its requests that have not ended.
+    pub(crate) fn requests(&self) -> usize {
+        self.requests
     }
 
-    /// Ends the request, and reserves `response_bytes` until the response is consumed.
-    pub fn end(self, response_bytes: u64) -> Reservation {
-        self.charge.admission.force_reserve(response_bytes)
+    /// Ends some of its requests. The bytes of all stay reserved.
+    pub(crate) fn finish(&mut self, requests: usize) {
+        self.requests -= requests;
+        self.charge.admission.requests.fetch_sub(requests, Ordering::AcqRel);
+        self.charge.admission.finished.fetch_add(requests, Ordering::Relaxed);
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.charge.admission.requests.fetch_sub(self.requests, Ordering::AcqRel);
-        self.charge.admission.finished.fetch_add(self.requests, Ordering::Relaxed);
+        self.finish(self.requests);
     }
 }
 
-/// The operations that one pipeline has in flight. While it has any, it shares the node.
+/// The operations that one pipeline or connection has in flight. While it has any, it shares the
+/// node.
 pub struct Share {
     admission: Arc<Admission>,
     operations: AtomicUsize,
 }
 
 /// Operations of a [`Share`], which end on drop.
-pub struct Running<'a> {
-    share: &'a Share,
+pub struct Running {
+    share: Arc<Share>,
     operations: usize,
 }
 
 impl Share {
-    /// Creates the share of a new pipeline.
-    pub fn new(admission: Arc<Admission>) -> Share {
-        Share { admission, operations: AtomicUsize::new(0) }
+    /// Creates the share of a new caller.
+    pub fn new(admission: Arc<Admission>) -> Arc<Share> {
+        Arc::new(Share { admission, operations: AtomicUsize::new(0) })
     }
 
     /// Counts at least one operation as in flight.
-    pub fn begin(&self, operations: usize) -> Running<'_> {
+    pub fn begin(self: &Arc<Self>, operations: usize) -> Running {
         if self.operations.fetch_add(operations, Ordering::Relaxed) == 0 {
-            self.admission.pipelines.fetch_add(1, Ordering::Relaxed);
+            self.admission.callers.fetch_add(1, Ordering::Relaxed);
         }
-        Running { share: self, operations }
+        Running { share: self.clone(), operations }
     }
 
-    /// Returns how many more operations to accept from a caller that ignores the window, and the
-    /// error for the rest. `None` while such callers limit themselves well enough.
-    pub fn room(&self) -> Option<(usize, Fault)> {
-        let is_enforced = self.admission.is_enforced.load(Ordering::Relaxed);
-        let window = self.admission.window().filter(|_| is_enforced)?;
-        let fault = overloaded(&format!("{window} operations of each pipeline"));
-        let room = window.saturating_sub(self.operations.load(Ordering::Relaxed));
-        Some((room, fault.with_retry_after(EXCESS_RETRY_AFTER)))
+    /// Returns the operations in flight.
+    pub fn operations(&self) -> usize {
+        self.operations.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`Admission::window`].
+    pub fn window(&self) -> Option<usize> {
+        self.admission.window()
+    }
+
+    /// Returns whether the caller has as much in flight as any recent window has allowed.
+    pub fn has_filled_window(&self) -> bool {
+        self.operations() >= self.admission.tolerated.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for Running {
     fn drop(&mut self) {
         if self.share.operations.fetch_sub(self.operations, Ordering::Relaxed) == self.operations {
-            self.share.admission.pipelines.fetch_sub(1, Ordering::Relaxed);
+            self.share.admission.callers.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -378,6 +386,18 @@ fn overloaded(limit: &str) -> Fault {
     Fault::new(Reason::Overloaded, message).with_retry_after(RETRY_AFTER)
 }
 
+/// Returns one of the `permits` for waits.
+pub(crate) fn admit_wait(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Fault> {
+    let message = "too many workers wait on this node: use fewer, and take several tasks at once";
+    let refusal = |_| Fault::new(Reason::Overloaded, message).with_retry_after(WAIT_RETRY_AFTER);
+    permits.clone().try_acquire_owned().map_err(refusal)
+}
+
+/// Builds the error for a request beyond `limits.requests_in_flight`.
+pub(crate) fn too_many_requests() -> Fault {
+    overloaded("limits.requests_in_flight")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -386,19 +406,17 @@ mod tests {
     fn limits_are_enforced_and_permits_are_released() {
         let shutdown = CancellationToken::new();
         let admission = Admission::new(2, 100, shutdown.clone());
-        let mut first = admission.admit(60).unwrap();
+        let first = admission.admit(60).unwrap();
         let refused = admission.admit(41).err().unwrap();
         assert_eq!((refused.reason, refused.retry_after_ms), (Reason::Overloaded, 100));
         assert_eq!(admission.in_flight(), (1, 60));
         let second = admission.admit(40).unwrap();
         assert!(admission.admit(0).is_err(), "two are in flight");
         drop(second);
-        assert!(first.charge(41).is_err());
-        first.charge(40).unwrap();
-        assert_eq!(admission.in_flight(), (1, 100));
+        assert_eq!(admission.admit_up_to(64, 0).unwrap().requests(), 1, "only one more fits");
         drop(first);
         assert_eq!(admission.in_flight(), (0, 0));
-        let response = admission.admit(30).unwrap().end(7);
+        let response = admission.force_reserve(7);
         assert_eq!(admission.in_flight(), (0, 7));
         let mut reserved = admission.force_reserve(200);
         assert_eq!(admission.in_flight(), (0, 207), "allocated bytes count even over the limit");
@@ -414,54 +432,34 @@ mod tests {
         assert!(admission.admit_part(0, Origin::Peer).is_ok());
     }
 
-    /// Returns how many requests are admitted after timers with these delays, which all found
-    /// `offered` requests, or as many as were admitted.
-    fn admitted_after(admission: &Arc<Admission>, offered: usize, delays_ms: &[u64]) -> usize {
-        let admit = || std::iter::from_fn(|| admission.admit(0).ok());
-        for delay_ms in delays_ms {
-            let _permits: Vec<Permit> = admit().take(offered).collect();
-            admission.follow_delay(Duration::from_millis(*delay_ms));
-        }
-        let permits: Vec<Permit> = admit().collect();
-        permits.len()
-    }
-
     #[test]
-    fn late_timers_lower_the_limit_to_a_floor_until_they_are_in_time() {
+    fn busy_callers_share_a_saturated_node_which_refuses_by_priority() {
         let admission = Admission::new(4_000, 100, CancellationToken::new());
-        assert_eq!(admitted_after(&admission, 2_000, &[150, 150]), 1_500);
-        assert_eq!(admitted_after(&admission, 2_000, &[900; 20]), REQUESTS_MIN);
-        let batch = admission.admit_all(1_000, 0).unwrap();
-        assert_eq!(admission.admit(0).err().unwrap().reason, Reason::Overloaded);
-        assert!(admission.admit_part(0, Origin::Client).is_ok());
-        drop(batch);
-        assert_eq!(admitted_after(&admission, 0, &[1; 30]), 4_000);
-    }
-
-    #[test]
-    fn saturation_pauses_and_other_programs_leave_the_limit() {
-        let admission = Admission::new(4_000, 100, CancellationToken::new());
-        assert_eq!(admitted_after(&admission, 4_000, &[99; 5]), 4_000);
-        assert_eq!(admitted_after(&admission, 4_000, &[60_000, 70, 60_000, 70]), 4_000);
-        assert_eq!(admitted_after(&admission, REQUESTS_MIN, &[900; 5]), 4_000);
-    }
-
-    #[test]
-    fn busy_pipelines_share_a_saturated_node() {
-        let admission = Admission::new(4_000, 100, CancellationToken::new());
-        let shares: Vec<Share> = (0..100).map(|_| Share::new(admission.clone())).collect();
+        let shares: Vec<_> = (0..100).map(|_| Share::new(admission.clone())).collect();
         let running: Vec<_> =
-            shares[..40].iter().flat_map(|it| [it.begin(1), it.begin(1)]).collect();
-        let _permit = admission.admit_all(1_000, 0).unwrap();
-        assert!(admission.window().is_none() && shares[0].room().is_none());
-        admission.follow_load(Duration::from_millis(20), Timing::default());
-        assert_eq!(admission.window(), Some(3), "idle pipelines get no part");
-        assert!(shares[0].room().is_none(), "it may be only a failover");
-        admission.follow_load(Duration::from_secs(3), Timing::default());
-        let (room, refusal) = shares[0].room().unwrap();
-        assert_eq!((room, refusal.reason, refusal.retry_after_ms), (1, Reason::Overloaded, 2_000));
+            shares[..40].iter().flat_map(|it| [it.begin(1), it.begin(3)]).collect();
+        let mut permit = admission.admit_up_to(1_000, 0).unwrap();
+        let admitted = || {
+            let all = [Priority::Low, Priority::Normal, Priority::High];
+            all.into_iter().filter(|it| admission.check_capacity(*it, 1).is_ok()).count()
+        };
+        let tick = || admission.follow_load(Duration::from_millis(20), Timing::default());
+        assert!(admission.window().is_none());
+        tick();
+        assert_eq!(admission.window(), Some(3), "idle callers get no part");
+        assert!(!shares[0].has_filled_window(), "it cannot know yet");
+        assert_eq!(admitted(), 3, "it may be only a burst or a failover");
+        (0..20).for_each(|_| tick());
+        assert!(shares[0].has_filled_window() && !shares[99].has_filled_window());
+        let refusal = admission.check_capacity(Priority::Low, 1).unwrap_err();
+        assert_eq!((refusal.reason, refusal.retry_after_ms), (Reason::Overloaded, 2_000));
+        assert!(admission.admit(0).is_err() && admission.admit_part(0, Origin::Client).is_ok());
+        for (finished, priorities) in [(616, 0), (1, 1), (128, 2), (128, 3)] {
+            permit.finish(finished);
+            assert_eq!(admitted(), priorities, "with {} in flight", permit.requests());
+        }
         drop(running);
-        assert_eq!(admission.pipelines.load(Ordering::Relaxed), 0);
+        assert_eq!(admission.callers.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -1,21 +1,19 @@
 //! Serves batches over any keys: as one write within a shard, or else by two-phase commit.
 //!
-//! 1. `authorize` checks, charges and audits each keyspace on the node that the batch enters.
-//! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home
+//! 1. `batch` divides it by entity. The router sends it to the leader of the first, the *home
 //!    entity*.
-//! 3. If that shard owns all entities, `one_entry` proposes them as one commit. Otherwise
+//! 2. If that shard owns all entities, `one_entry` proposes them as one commit. Otherwise
 //!    `coordinator` has `ballot` prepare the other entities, and then proposes the commit.
-//! 4. A batch on busy entities waits in one of the `lanes` instead, and shares both phases with its
+//! 3. A batch on busy entities waits in one of the `lanes` instead, and shares both phases with its
 //!    rivals in a `round`.
-//! 5. `recovery` resolves the participants of every record, and ends entity locks past their
+//! 4. `recovery` resolves the participants of every record, and ends entity locks past their
 //!    deadline.
 //!
 //! `step` carries the messages between leaders, `pace` sets their timeouts, `home` proposes
-//! commits, and `decision` builds the response.
-//! `locked` lets writes wait for a lock. The effects of the steps are in
+//! commits, and `decision` builds the response. The effects of the steps are in
 //! `coracle_raft::apply`. `step_list` lets small steps for one shard travel together.
 
-pub(crate) mod batch;
+mod batch;
 mod decision;
 pub(crate) mod step;
 pub(crate) mod step_list;
@@ -32,15 +30,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_proto::limits::CLOCK_BOUND;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::ShardMap;
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::command::Step;
 use coracle_raft::command::{Entity, RequestId, TransactionRecord};
 use coracle_raft::group::Group;
 use coracle_storage_env::failpoint::Failpoint;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
+use crate::call::context::Origin;
+use crate::call::error::mismatched;
 use crate::route::Router;
+use crate::route::feature::{Feature, Replica};
+use crate::route::place::Place;
 
 /// Pause before a prepare or a commit that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -51,10 +58,11 @@ const OVERLOADED_LEASES: u32 = 2;
 /// A batch's home, and the client, sequence and creation time of its id.
 type BatchName = (Entity, [u64; 3]);
 
-/// The tasks that a node runs for batches.
-pub(crate) struct Transactions {
-    /// Tasks outlive the request that borrows the router.
-    router: Weak<Router>,
+/// A node's batches over several entities, and the tasks that it runs for them.
+pub struct Commits {
+    router: Arc<Router>,
+    /// Tasks outlive the request that borrows this.
+    own: Weak<Commits>,
     /// The coordinators, which retries join. Each counts against the budget of bytes.
     running: Mutex<BTreeMap<BatchName, coordinator::Pending>>,
     lanes: Mutex<lanes::Lanes>,
@@ -72,52 +80,82 @@ pub(crate) struct Transactions {
     started: Instant,
 }
 
-impl Transactions {
-    pub(crate) fn new(router: Weak<Router>) -> Transactions {
-        let (running, lanes, busy, rounds, tended, steps, records, pace) = Default::default();
-        let started = Instant::now();
-        Transactions { router, running, lanes, busy, rounds, tended, steps, records, pace, started }
+/// A batch on the leader of its home, or one of its steps on the leader of another entity.
+pub(crate) enum Work {
+    Batch(batch::Batch),
+    Step(Box<Step>),
+}
+
+impl Feature for Commits {
+    type Work = Work;
+
+    fn resolve(
+        &self,
+        map: &ShardMap,
+        operation: &Operation,
+        origin: Origin,
+    ) -> Result<(Place, Self::Work), Fault> {
+        match operation {
+            Operation::Commit(request) => batch::resolve(map, request, origin),
+            Operation::Step(request) => step::resolve(map, request, origin),
+            _ => Err(mismatched()),
+        }
+    }
+
+    async fn serve(&self, at: Replica<'_>, work: Work) -> Result<Answer, Fault> {
+        let Replica { map, group, place, ctx, .. } = &at;
+        match work {
+            Work::Batch(batch) => self.serve_commit(map, group, (batch, place.epoch), ctx).await,
+            Work::Step(step) => {
+                let outcome = self.propose_step(map, group, *step, ctx).await?;
+                Ok(Answer::Step(v1::StepResponse { outcome: outcome.encode() }))
+            }
+        }
     }
 }
 
-impl Router {
-    /// Returns a number of leases, the unit of the protocol's timeouts. A shorter lease counts as
-    /// the clock bound, because deadlines are compared across clocks.
-    pub(crate) fn leases(&self, count: u32) -> Duration {
-        self.parts.lease.max(CLOCK_BOUND) * count
+impl Commits {
+    pub(crate) fn new(router: Arc<Router>) -> Arc<Commits> {
+        let (running, lanes, busy, rounds, tended, steps, records, pace) = Default::default();
+        Arc::new_cyclic(|own| Commits {
+            router,
+            own: own.clone(),
+            running,
+            lanes,
+            busy,
+            rounds,
+            tended,
+            steps,
+            records,
+            pace,
+            started: Instant::now(),
+        })
     }
 
     /// Returns the timeouts for steps with `bytes` of operations in all.
     fn timeouts(&self, bytes: usize) -> pace::Timeouts {
-        self.transactions.pace.lock().timeouts(self.leases(1), bytes, Instant::now())
+        self.pace.lock().timeouts(self.router.leases(1), bytes, Instant::now())
     }
 
     /// Returns the entities that this node has found busy within the last lease or two.
     fn busy_entities(&self) -> MutexGuard<'_, lanes::BusyEntities> {
-        let mut busy = self.transactions.busy.lock();
-        busy.advance(Instant::now(), self.leases(1));
+        let mut busy = self.busy.lock();
+        busy.advance(Instant::now(), self.router.leases(1));
         busy
     }
 
     /// Runs a task until it ends or the node shuts down. Another leader then continues its work.
-    pub(crate) fn spawn<F>(&self, name: &'static str, task: impl FnOnce(Arc<Router>) -> F)
+    fn spawn<F>(&self, name: &'static str, task: impl FnOnce(Arc<Commits>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Some(router) = self.transactions.router.upgrade() else { return };
-        let (task, shutdown) = (task(router), self.admission().shutdown().clone());
-        let until_shutdown = async move {
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => {}
-                () = task => {}
-            }
-        };
-        self.parts.exec.spawn(name, Box::pin(until_shutdown));
+        if let Some(commits) = self.own.upgrade() {
+            self.router.spawn(name, task(commits));
+        }
     }
 
     async fn failpoint(&self, point: Failpoint, group: &Group) {
-        self.parts.exec.failpoint(point, group.replica().0).await;
+        self.router.parts.exec.failpoint(point, group.replica().0).await;
     }
 }
 

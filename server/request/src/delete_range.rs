@@ -23,6 +23,7 @@
 //! for it. An idle delete-range releases its request ids ([`DeleteRange::release_ids`]).
 
 mod fence;
+pub(crate) mod shard;
 pub(crate) mod step;
 mod stream;
 
@@ -47,7 +48,7 @@ use crate::call::context::RequestContext;
 use crate::call::error::{self, mismatched};
 use crate::call::request_ids::IssuedId;
 use crate::route::Router;
-use crate::route::shard_request::open_keyspace;
+use crate::route::keyspaces::open_keyspace;
 
 pub use stream::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
 
@@ -150,7 +151,7 @@ impl DeleteRange {
         let ctx = self.ctx.next_page();
         if self.request.atomic && !self.token.is_done() {
             let operation = Operation::DeleteRange(self.request.clone());
-            let response = self.router.execute(operation, &ctx).await;
+            let response = self.router.execute(&shard::RangeDeletes, operation, &ctx).await;
             self.done = true;
             return match response? {
                 Answer::DeleteRange(response) => Ok(Some(response)),
@@ -248,7 +249,10 @@ impl DeleteRange {
         }
         let router = &self.router;
         let send = |(start, request): (u64, v1::DeleteRangeRequest)| async move {
-            (start, router.execute(Operation::DeleteRange(request), ctx).await)
+            (
+                start,
+                router.execute(&shard::RangeDeletes, Operation::DeleteRange(request), ctx).await,
+            )
         };
         let responses: Vec<_> = futures_util::stream::iter(steps.into_iter().map(send))
             .buffer_unordered(ARC_CONCURRENCY)

@@ -26,12 +26,16 @@ use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::{Origin, RequestContext};
+use crate::call::error::locked;
 use crate::call::error::{ServeError, mismatched};
-use crate::route::locked::locked;
+use crate::call::growth::Growth;
+use crate::route::FAN_OUT_MAX;
+use crate::route::feature::{Feature, Replica};
+use crate::route::keyspaces::open_keyspace;
+use crate::route::place::Place;
 use crate::route::rings;
-use crate::route::shard_request::{ShardOp, ShardRequest, open_keyspace};
 use crate::route::{Router, VERSION_AHEAD_MS};
-use crate::scan::fix_version::{FAN_OUT_MAX, retry_stale_routes};
+use crate::scan::fix_version::retry_stale_routes;
 
 /// Records per import, which bound the time to apply its entry. More are refused with `TOO_LARGE`.
 const RECORDS_MAX: usize = 65_536;
@@ -75,7 +79,7 @@ async fn send_parts(
     let parts = divide(&*router.current_map()?, request)?;
     let mut sends = Vec::with_capacity(parts.len());
     for part in parts {
-        sends.push(router.execute(Operation::ImportArc(part), ctx));
+        sends.push(router.execute(&Imports, Operation::ImportArc(part), ctx));
     }
     let answers: Vec<_> = stream::iter(sends).buffer_unordered(FAN_OUT_MAX).try_collect().await?;
     let mut version = 0;
@@ -196,12 +200,37 @@ fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportA
     Ok(parts)
 }
 
+/// The parts of imports.
+pub(crate) struct Imports;
+
+impl Feature for Imports {
+    type Work = Import;
+
+    fn resolve(
+        &self,
+        map: &ShardMap,
+        operation: &Operation,
+        origin: Origin,
+    ) -> Result<(Place, Self::Work), Fault> {
+        let Operation::ImportArc(part) = operation else { return Err(mismatched()) };
+        resolve(map, part, origin)
+    }
+
+    async fn serve(&self, at: Replica<'_>, part: Import) -> Result<Answer, Fault> {
+        at.router.check_writable(&at.map, &at.group, at.place.keyspace, Growth::Adds)?;
+        check_rule(&at.map, &at.group, &part)?;
+        check_version(at.router, &part).map_err(|error| at.fault(error))?;
+        let served = serve(&at.group, part, at.ctx.deadline).await;
+        served.map(Answer::ImportArc).map_err(|error| at.fault(error))
+    }
+}
+
 /// Validates a part under the map of the node that sends or serves it.
-pub(crate) fn resolve(
+fn resolve(
     map: &ShardMap,
     part: &v1::ImportArcRequest,
     origin: Origin,
-) -> Result<ShardRequest, Fault> {
+) -> Result<(Place, Import), Fault> {
     if origin == Origin::Client {
         let message = "only nodes import into single shards: call ImportService.Import";
         return Err(Fault::new(Reason::NotAllowed, message));
@@ -220,27 +249,22 @@ pub(crate) fn resolve(
         let version = if part.is_restore { part.position } else { record.version };
         ImportRecord { key: record.key.clone(), version, put }
     };
-    let op = ShardOp::Import(Import {
+    let import = Import {
         keyspace: keyspace.0,
         arc: (part.start, part.end),
         position: part.position,
         kind,
         records: part.records.iter().map(convert).collect(),
-    });
-    Ok(ShardRequest {
-        shard: ShardId(part.shard),
-        epoch: 0,
-        position: Some(part.start),
-        keyspace,
-        ring: Some(ring),
-        op,
-    })
+    };
+    let place =
+        Place::of_shard(v1::Route { shard: part.shard, shard_epoch: 0 }, keyspace, Some(ring));
+    Ok((Place { position: Some(part.start), ..place }, import))
 }
 
 /// Refuses a keyspace whose keys the group would drop as out of range. A split or merge of a
 /// release up to 0.5 has stored the rule for whole keys under each id that the map lacked, and a
 /// standby gets such an id once its primary's backup stops leaving the keyspace out.
-pub(crate) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result<(), Fault> {
+fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result<(), Fault> {
     match map.keyspace_by_id(KeyspaceId(part.keyspace)).zip(group.entity_rule(part.keyspace)) {
         Some((keyspace, stored)) if keyspace.rule != stored && !part.is_restore() => {
             let message = format!(
@@ -257,7 +281,7 @@ pub(crate) fn check_rule(map: &ShardMap, group: &Group, part: &Import) -> Result
 }
 
 /// Refuses a version from the future, which the sending node lets pass while its clock is wrong.
-pub(crate) fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
+fn check_version(router: &Router, part: &Import) -> Result<(), ServeError> {
     router.parts.clock.check()?;
     if HybridTime(part.highest_version()).ms() > router.now_ms() + VERSION_AHEAD_MS {
         return Err(GroupError::ClockOutOfBound.into());
@@ -266,7 +290,7 @@ pub(crate) fn check_version(router: &Router, part: &Import) -> Result<(), ServeE
 }
 
 /// Serves a part on the local replica. That of a restore is read back.
-pub(crate) async fn serve(
+async fn serve(
     group: &Group,
     part: Import,
     deadline: Instant,
@@ -315,17 +339,15 @@ async fn propose(group: &Group, part: Import, deadline: Instant) -> Result<u64, 
     }
 }
 
-impl Router {
-    /// Returns the shards of a ring that this node leads, unless the cluster is a standby.
-    pub(crate) fn groups_past_imports(&self, ring: RingId) -> Vec<Arc<Group>> {
-        // No cluster becomes a standby after its start, so an old map only delays the end.
-        if self.parts.map.current().is_none_or(|map| map.role() == v1::ClusterRole::Standby) {
-            return Vec::new();
-        }
-        let mut groups = self.parts.host.groups();
-        groups.retain(|group| group.leads() && rings::of_group(group) == Some(ring));
-        groups
+/// Returns the shards of a ring that this node leads, unless the cluster is a standby.
+pub(crate) fn groups_past_imports(router: &Router, ring: RingId) -> Vec<Arc<Group>> {
+    // No cluster becomes a standby after its start, so an old map only delays the end.
+    if router.parts.map.current().is_none_or(|map| map.role() == v1::ClusterRole::Standby) {
+        return Vec::new();
     }
+    let mut groups = router.parts.host.groups();
+    groups.retain(|group| group.leads() && rings::of_group(group) == Some(ring));
+    groups
 }
 
 /// Ends the imports of a promoted standby's shards. Until then they keep all history.

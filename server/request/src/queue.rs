@@ -1,7 +1,7 @@
 //! Serves the calls of a queue on its shard's leader. `coracle_proto::queue` decides what they write.
 //!
-//! Each call reads, and then proposes conditional moves with a *note*. If a rival was faster, such as
-//! a worker of an earlier release, nothing is stored and the call begins again. Otherwise the note
+//! Each call reads, and then proposes conditional moves with a *note*. If a rival was faster,
+//! nothing is stored and the call begins again. Otherwise the note
 //! becomes the result of the request id. That of a `take` names its tasks, so a retry finds them again.
 //!
 //! Only speed and order depend on the leader's memory. `line` keeps a queue's first keys (`head`)
@@ -12,6 +12,10 @@ mod waiters;
 mod line;
 mod take;
 mod entry;
+
+use coracle_proto::v1::pipeline_request;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::{self, QUEUES};
@@ -31,15 +35,28 @@ use tokio::time::Instant;
 
 use crate::call::context::Origin;
 use crate::call::error::ServeError;
+use crate::call::error::mismatched;
+use crate::call::fields::queue_keyspace;
+pub use crate::call::fields::queue_keyspace_name as keyspace_name;
 use crate::call::growth::Growth;
 use crate::call::request_ids::required_id;
 use crate::call::response;
 use crate::call::trace::RequestTrace;
+use crate::get::Gets;
 use crate::route::Router;
-pub use crate::route::shard_request::queue_keyspace_name as keyspace_name;
-use crate::route::shard_request::{self, ShardOp, ShardRequest};
+use crate::route::feature::{Feature, Replica};
+use crate::route::keyspaces::open_keyspace;
+use crate::route::place::Place;
+use crate::write::operations::operation_of;
 pub use entry::wait_within;
-pub(crate) use line::Lines;
+use line::Lines;
+
+/// A node's queues: those that it leads, and the waits of the workers that have called it.
+pub struct Queues {
+    router: Arc<Router>,
+    gets: Arc<Gets>,
+    lines: Arc<Lines>,
+}
 
 /// A validated call.
 pub(crate) struct QueueCall {
@@ -68,7 +85,8 @@ enum Action {
 
 /// One attempt at a call, on the leader.
 struct Attempt<'a> {
-    router: &'a Router,
+    router: &'a Arc<Router>,
+    lines: &'a Arc<Lines>,
     map: &'a ShardMap,
     group: &'a Group,
     queue: &'a str,
@@ -87,13 +105,12 @@ struct Noted {
 }
 
 /// Validates a call and finds its shard.
-pub(crate) fn resolve(
+fn resolve(
     map: &ShardMap,
     request: &v1::QueueRequest,
     origin: Origin,
-) -> Result<ShardRequest, Fault> {
-    let keyspace =
-        shard_request::open_keyspace(map, shard_request::queue_keyspace(request), origin)?;
+) -> Result<(Place, QueueCall), Fault> {
+    let keyspace = open_keyspace(map, queue_keyspace(request), origin)?;
     check_keyspace(map, keyspace)?;
     let checked_id = |id: &Option<v1::RequestId>| {
         let id = required_id(id.as_ref())?;
@@ -136,8 +153,8 @@ pub(crate) fn resolve(
         return Err(Fault::new(Reason::CrossEntity, message));
     }
     let entity = Entity { keyspace: keyspace.id.0, position: map.position_of(keyspace, &prefix).0 };
-    let call = ShardOp::Queue(Box::new(QueueCall { queue, entity, action }));
-    Ok(shard_request::at_entity(map.ring(keyspace.ring), entity, request.route, call))
+    let place = Place::of_entity(map.ring(keyspace.ring), entity, request.route);
+    Ok((place, QueueCall { queue, entity, action }))
 }
 
 /// Checks that a keyspace holds the queues of its ring.
@@ -150,30 +167,49 @@ pub fn check_keyspace(map: &ShardMap, keyspace: &Keyspace) -> Result<(), Fault> 
     Err(Fault::invalid("keyspace", message))
 }
 
-impl Router {
-    /// Serves a call on a local replica.
-    pub(crate) async fn serve_queue(
+impl Queues {
+    pub(crate) fn new(router: Arc<Router>, gets: Arc<Gets>) -> Queues {
+        Queues { router, gets, lines: Arc::default() }
+    }
+}
+
+impl Feature for Queues {
+    type Work = QueueCall;
+
+    fn resolve(
         &self,
-        (map, group): (&ShardMap, &Group),
-        (call, epoch): (QueueCall, u64),
-        deadline: Instant,
-        trace: &mut RequestTrace,
-    ) -> Result<v1::QueueResponse, Fault> {
-        let (queue, entity) = (call.queue.as_str(), call.entity);
-        let mut attempt =
-            Attempt { router: self, map, group, queue, entity, epoch, deadline, trace };
+        map: &ShardMap,
+        operation: &pipeline_request::Operation,
+        origin: Origin,
+    ) -> Result<(Place, Self::Work), Fault> {
+        let pipeline_request::Operation::Queue(call) = operation else { return Err(mismatched()) };
+        resolve(map, call, origin)
+    }
+
+    async fn serve(&self, at: Replica<'_>, call: QueueCall) -> Result<Answer, Fault> {
+        let mut attempt = Attempt {
+            router: &self.router,
+            lines: &self.lines,
+            map: &at.map,
+            group: &at.group,
+            queue: &call.queue,
+            entity: call.entity,
+            epoch: at.place.epoch,
+            deadline: at.ctx.deadline,
+            trace: at.trace,
+        };
         let served = match call.action {
             Action::Take { id, terms, may_repeat } => attempt.take(id, terms, may_repeat).await,
             Action::Settle { id, receipt, how } => attempt.settle(id, receipt, how).await,
             Action::Wait { wait_ms, take_id } => attempt.wait(wait_ms, take_id).await,
         };
-        served.map_err(|error| self.to_api_error(map, group.shard(), group, error))
+        served.map(Answer::Queue).map_err(|error| at.fault(error))
     }
+}
 
-    /// Returns the time by which a group's tasks are due.
-    fn queue_time_ms(&self, group: &Group) -> u64 {
-        self.now_ms().max(HybridTime(group.clock()).ms())
-    }
+/// Returns the time by which a group's tasks are due.
+fn queue_time_ms(router: &Router, group: &Group) -> u64 {
+    router.now_ms().max(HybridTime(group.clock()).ms())
 }
 
 impl Attempt<'_> {
@@ -232,7 +268,7 @@ impl Attempt<'_> {
         note: Bytes,
     ) -> Result<Option<Noted>, ServeError> {
         let (router, map, group) = (self.router, self.map, self.group);
-        let converted = operations.iter().map(shard_request::operation_of);
+        let converted = operations.iter().map(operation_of);
         let write = self.noted_write(id, converted.collect::<Result<_, _>>()?, note);
         // No call adds a lasting key, so workers can empty a full disk.
         let puts = write.operations.iter().any(|it| matches!(it.change, Change::Put { .. }));
@@ -280,7 +316,7 @@ impl Attempt<'_> {
         if Instant::now() >= self.deadline {
             return Err(crate::call::error::expired().into());
         }
-        Ok(self.router.queue_time_ms(self.group))
+        Ok(queue_time_ms(self.router, self.group))
     }
 
     /// Returns a response without tasks, at the applied position.

@@ -27,6 +27,7 @@
 
 mod lanes;
 mod merge;
+pub(crate) mod shard;
 pub(crate) mod page;
 pub mod fix_version;
 mod stream;
@@ -47,7 +48,7 @@ use tokio::time::Instant;
 use super::admission::{Reservation, ScanSlot};
 use crate::call::context::RequestContext;
 use crate::route::Router;
-use crate::route::shard_request::open_keyspace;
+use crate::route::keyspaces::open_keyspace;
 use lanes::{ScanLanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
 use page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
 

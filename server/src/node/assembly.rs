@@ -1,4 +1,4 @@
-//! Assembles the components of a cluster member: log, groups, records and router.
+//! Assembles the components of a cluster member: log, groups, records and data plane.
 //!
 //! They start only once the node has an identity, because a log without one could not be attributed
 //! to a node.
@@ -17,8 +17,9 @@ use coracle_server_control::records::Records;
 use coracle_server_control::{ControlParts, ControlPlane};
 use coracle_server_request::admission::Admission;
 use coracle_server_request::call::request_ids::RequestIds;
-use coracle_server_request::feed::peers::FeedPeers;
-use coracle_server_request::feed::queues::Queues;
+use coracle_server_request::dispatch::Features;
+use coracle_server_request::entry::Door;
+use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
@@ -123,13 +124,13 @@ impl Member {
         }));
         control.hold_requests();
         super::scale::report_use(ctx, &control);
-        let router = new_router(ctx, identity.node, &control, clock);
-        control.set_data_plane(new_data_plane(ctx, &router));
+        let features = new_features(ctx, identity.node, &control, clock);
+        let (router, feed_peers) = (features.router.clone(), features.feed.clone());
+        control.set_data_plane(new_data_plane(ctx, &features));
         spawn_loops(ctx, &control);
         let catch_up = spawn_catch_up(ctx, &host, &router);
-        let feed_peers = FeedPeers::new(router.clone(), parts.config.test.change_log);
         let snapshots = Snapshots::new(feed_peers.clone(), parts.exec.clone());
-        let retention = spawn_feed_loops(ctx, &feed_peers);
+        let retention = spawn_feed_loops(ctx, &features);
         change_feed::connect(&control, &feed_peers, &retention);
         Ok(Arc::new(Self {
             identity,
@@ -137,11 +138,11 @@ impl Member {
             log,
             control,
             uploader,
+            door: Door::new(features),
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
             retention,
-            queues: Queues::start(feed_peers.clone(), &*parts.exec, ctx.stop.clone()),
-            feed_peers,
+            queues: TaskCounts::start(feed_peers, &*parts.exec, ctx.stop.clone()),
             snapshots,
             damaged: recovery.recovering,
             catch_up,
@@ -160,9 +161,12 @@ fn log_damage(recovery: &Recovery) {
 }
 
 /// Spawns the loops that start change logs, fix versions and hold history.
-fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention> {
-    let (exec, gossip) = (&ctx.parts.exec, ctx.gossip.clone());
-    exec.spawn("change logs", upkeep::run(peers.clone(), ctx.stop.clone()));
+fn spawn_feed_loops(ctx: &NodeContext, features: &Features) -> Arc<Retention> {
+    let (exec, gossip, peers) = (&ctx.parts.exec, ctx.gossip.clone(), &features.feed);
+    exec.spawn(
+        "change logs",
+        upkeep::run(peers.clone(), features.commits.clone(), ctx.stop.clone()),
+    );
     let retention = Retention::new(peers.clone(), Arc::new(move |id| gossip.full_majority(id)));
     exec.spawn("retention", retention.clone().run(ctx.stop.clone()));
     retention
@@ -281,9 +285,9 @@ fn start_uploader(
     })
 }
 
-fn new_data_plane(ctx: &NodeContext, router: &Arc<Router>) -> Arc<LocalDataPlane> {
+fn new_data_plane(ctx: &NodeContext, features: &Arc<Features>) -> Arc<LocalDataPlane> {
     Arc::new(LocalDataPlane {
-        router: Arc::downgrade(router),
+        features: Arc::downgrade(features),
         map: ctx.map.clone(),
         data_dir: ctx.data_dir.clone(),
         exec: ctx.parts.exec.clone(),
@@ -291,15 +295,15 @@ fn new_data_plane(ctx: &NodeContext, router: &Arc<Router>) -> Arc<LocalDataPlane
     })
 }
 
-fn new_router(
+fn new_features(
     ctx: &Arc<NodeContext>,
     node: NodeId,
     control: &Arc<ControlPlane>,
     clock: Arc<LeaderClock>,
-) -> Arc<Router> {
+) -> Arc<Features> {
     let config = &ctx.parts.config;
     let limits = &config.limits;
-    Router::new(RouterParts {
+    let parts = RouterParts {
         node,
         map: ctx.map.clone(),
         source: Arc::new(LocalMapSource(control.clone())),
@@ -318,7 +322,8 @@ fn new_router(
         slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
         exec: ctx.parts.exec.clone(),
         lease: timing(&ctx.parts).lease(),
-    })
+    };
+    Features::new(parts, config.test.change_log)
 }
 
 /// Opens the log and records this start. Only then may the node contact its peers.

@@ -16,8 +16,9 @@ use coracle_server_control::{DataPlane, FixedArc, FixedRing};
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::call::error::mismatched;
 use coracle_server_request::delete_range::DeleteRange;
-use coracle_server_request::route::Router;
-use coracle_server_request::scan::fix_version::{self, FAN_OUT_MAX};
+use coracle_server_request::dispatch::Features;
+use coracle_server_request::route::{FAN_OUT_MAX, Router};
+use coracle_server_request::scan::fix_version;
 use coracle_storage_env::exec::Exec;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -41,7 +42,7 @@ const STOPPING: &str = "the node is stopping";
 /// The data plane of this node.
 pub(super) struct LocalDataPlane {
     /// Weak, because the router holds the control plane.
-    pub(super) router: Weak<Router>,
+    pub(super) features: Weak<Features>,
     pub(super) map: Arc<MapCache>,
     pub(super) data_dir: Arc<DataDir>,
     pub(super) exec: Arc<dyn Exec>,
@@ -79,18 +80,18 @@ impl DataPlane for LocalDataPlane {
         keyspaces: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
-        let (router, pins) = (self.router.upgrade(), self.pins.clone());
+        let (features, pins) = (self.features.upgrade(), self.pins.clone());
         async move {
-            let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
+            let features = features.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
             let ctx = RequestContext::internal(FIX_TIMEOUT);
-            let attempt = || fix_and_pin(&router, &pins, ring, &keyspaces, from, &ctx);
-            fix_version::retry_stale_routes(&router, &ctx, attempt).await
+            let attempt = || fix_and_pin(&features, &pins, ring, &keyspaces, from, &ctx);
+            fix_version::retry_stale_routes(&features.router, &ctx, attempt).await
         }
         .boxed()
     }
 
     fn await_older_requests(&self) -> BoxFuture<'static, ()> {
-        let router = self.router.upgrade();
+        let router = self.features.upgrade().map(|features| features.router.clone());
         async move {
             if let Some(router) = router {
                 router.await_older_requests().await;
@@ -118,7 +119,7 @@ impl DataPlane for LocalDataPlane {
         keyspace: String,
         token: &'a mut Bytes,
     ) -> BoxFuture<'a, Result<(), Fault>> {
-        let router = self.router.upgrade();
+        let router = self.features.upgrade().map(|features| features.router.clone());
         async move {
             let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
             delete_keys(&router, &keyspace, token).await
@@ -150,14 +151,15 @@ async fn delete_keys(router: &Arc<Router>, keyspace: &str, token: &mut Bytes) ->
 
 /// Fixes one version on all shards of a ring, and pins it if the budget allows.
 async fn fix_and_pin(
-    router: &Arc<Router>,
+    features: &Arc<Features>,
     budget: &PinBudget,
     ring: RingId,
     keyspaces: &[v1::Keyspace],
     from: u64,
     ctx: &RequestContext,
 ) -> Result<FixedRing, Fault> {
-    let (version, fixed) = fix_version::fix_everywhere(router, &[ring], from, ctx).await?;
+    let (version, fixed) =
+        fix_version::fix_everywhere(&features.router, &[ring], from, ctx).await?;
     if fixed.is_empty() {
         let message = format!("this node's shard map has no ring {}", ring.0);
         return Err(Fault::new(Reason::StaleRoute, message));
@@ -171,7 +173,7 @@ async fn fix_and_pin(
     }
     let pins = pin_requests(&routes, keyspaces, version);
     if budget.take(ring, pins.len() / routes.len(), Instant::now()) {
-        pin(router, pins, *ctx).await?;
+        pin(features, pins, *ctx).await?;
     }
     Ok(FixedRing { version, arcs })
 }
@@ -200,14 +202,14 @@ fn pin_requests(
 }
 
 async fn pin(
-    router: &Arc<Router>,
+    features: &Arc<Features>,
     requests: Vec<v1::PinVersionRequest>,
     ctx: RequestContext,
 ) -> Result<(), Fault> {
-    let router = router.clone();
+    let features = features.clone();
     let send = move |request: v1::PinVersionRequest| {
-        let router = router.clone();
-        async move { router.execute(Operation::PinVersion(request), &ctx).await }
+        let features = features.clone();
+        async move { features.execute(&mut Operation::PinVersion(request), &ctx).await }
     };
     let mut responses = stream::iter(requests).map(send).buffer_unordered(FAN_OUT_MAX);
     while let Some(response) = responses.next().await {

@@ -11,7 +11,6 @@ impl NodeContext {
             loop {
                 let late = self.lateness.tick().await;
                 if let Some(member) = self.member() {
-                    member.router.admission().follow_delay(late);
                     member.router.admission().follow_load(late, member.router.timing());
                 }
             }

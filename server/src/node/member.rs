@@ -5,8 +5,8 @@ use std::sync::Arc;
 use coracle_raft::host::Host;
 use coracle_server_control::ControlPlane;
 use coracle_server_control::node_backup::Uploader;
-use coracle_server_request::feed::peers::FeedPeers;
-use coracle_server_request::feed::queues::Queues;
+use coracle_server_request::entry::Door;
+use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::Watches;
@@ -29,9 +29,8 @@ pub(crate) struct Member {
     /// Uploads its part of base backups.
     pub(crate) uploader: Arc<Uploader>,
     /// The request path.
+    pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
-    /// Access to the change logs of all shards.
-    pub(crate) feed_peers: Arc<FeedPeers>,
     /// Source of versions that are fixed on all shards.
     pub(crate) snapshots: Arc<Snapshots>,
     /// The open watches.
@@ -39,7 +38,7 @@ pub(crate) struct Member {
     /// Holds history for subscriptions.
     pub(crate) retention: Arc<Retention>,
     /// Figures of the queues in the shards that it leads.
-    pub(crate) queues: Arc<Queues>,
+    pub(crate) queues: Arc<TaskCounts>,
     /// Replicas found corrupt at startup; they do not run.
     pub(crate) damaged: Vec<Damage>,
     /// Catch-up progress of the replicas after a restart.

@@ -1,4 +1,4 @@
-//! Dispatches requests from other nodes to the groups, the router, the controller or the node.
+//! Dispatches requests from other nodes to the groups, the data plane, the controller or the node.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use coracle_raft::types::NodeId;
 use coracle_server_control::IdentityStore;
 use coracle_server_diagnosis::ClaimAdvice;
 use coracle_server_request::call::response::to_pipeline;
-use coracle_server_request::feed::peers::FeedPeers;
 use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -45,10 +44,7 @@ impl Inbound for PeerHandler {
 
     fn forward(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         match self.0.member() {
-            Some(member) if FeedPeers::is_feed_request(&body) => {
-                member.feed_peers.serve_forwarded(from, body)
-            }
-            Some(member) => member.router.serve_forwarded(from, body),
+            Some(member) => member.door.serve_forwarded(from, body),
             None => std::future::ready(Ok(not_serving_yet())).boxed(),
         }
     }

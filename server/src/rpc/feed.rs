@@ -13,10 +13,11 @@ use coracle_proto::v1;
 use coracle_proto::v1::feed_service_server::FeedService;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server_base::metrics::{Consistency, Method};
-use coracle_server_request::call::context::RequestContext;
+use coracle_server_request::call::Call;
+use coracle_server_request::entry::Door;
+use coracle_server_request::entry::stream::StreamGuard;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::{Watch, Watches};
-use coracle_server_request::route::Router;
 use coracle_server_security::access::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Caller};
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use prost::Message;
@@ -26,8 +27,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::close_signal::CloseSignal;
 use super::kv_metrics::RequestTimer;
+use super::listener::context_of;
 use super::request_bytes::Upload;
-use super::stream_guard::StreamGuard;
 use super::stream_messages::{self, respond};
 
 /// Longest silence of a watch that is over its rate limit. It then repeats its resolved version, or
@@ -37,7 +38,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(RESOLVED_INTERVAL.as_secs() / 
 /// The feed service of a node.
 #[derive(Clone)]
 pub struct Feed {
-    router: Arc<Router>,
+    door: Door,
     watches: Arc<Watches>,
     snapshots: Arc<Snapshots>,
     watch_metrics: Arc<Method>,
@@ -47,10 +48,10 @@ pub struct Feed {
 impl Feed {
     /// Creates the service. It needs the same wrappers and message sizes as
     /// [`Kv`](crate::rpc::kv::Kv).
-    pub fn new(router: Arc<Router>, watches: Arc<Watches>, snapshots: Arc<Snapshots>) -> Feed {
-        let watch_metrics = Arc::new(router.metrics().method("Watch"));
-        let snapshot_metrics = Arc::new(router.metrics().method("Snapshot"));
-        Feed { router, watches, snapshots, watch_metrics, snapshot_metrics }
+    pub fn new(door: Door, watches: Arc<Watches>, snapshots: Arc<Snapshots>) -> Feed {
+        let watch_metrics = Arc::new(door.router().metrics().method("Watch"));
+        let snapshot_metrics = Arc::new(door.router().metrics().method("Snapshot"));
+        Feed { door, watches, snapshots, watch_metrics, snapshot_metrics }
     }
 
     /// Reads the first request, authorizes it as a scan of its range, and opens the watch.
@@ -58,15 +59,14 @@ impl Feed {
         &self,
         request: Request<Streaming<v1::WatchRequest>>,
     ) -> Result<OpenWatch, Fault> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let ctx = context_of(&request)?;
         let caller = Caller::of(&request)?.clone();
         let mut requests = stream_messages::requests(Upload::of(&request)?);
         let first = tokio::time::timeout_at(ctx.deadline, requests.try_next()).await;
         let first = first.unwrap_or(Ok(None))?.ok_or_else(|| {
             Fault::invalid("request", "no request arrived: send one that opens the watch")
         })?;
-        let sized = (as_scan(&first), first.encoded_len() as u64);
-        let guard = StreamGuard::open(&self.router, caller, sized, ctx).await?;
+        let guard = self.door.open_stream(caller, Call::lone(as_scan(&first), ctx)).await?;
         let watch = self.watches.open(first, guard.ctx).await?;
         Ok(OpenWatch {
             watch,
@@ -78,14 +78,15 @@ impl Feed {
     }
 
     async fn fix(&self, request: Request<v1::SnapshotRequest>) -> Result<u64, Fault> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let ctx = context_of(&request)?;
         let caller = Caller::of(&request)?;
         let (rights, action) = (caller.rights()?, caller.action());
         // The answer is only a time, so it needs no grant.
         rights.check_known(action)?;
+        self.door.router().admission().check_capacity(ctx.priority, 1)?;
         let charged = rights.charge(ALL_KEYSPACES, (1, 0), false);
         charged.map_err(|fault| rights.report_refusal(action, ALL_KEYSPACES_NAME, fault))?;
-        let _permit = self.router.admission().admit(0)?;
+        let _permit = self.door.router().admission().admit(0)?;
         self.snapshots.fix(&request.get_ref().rings, ctx.deadline).await
     }
 }
@@ -98,8 +99,8 @@ impl FeedService for Feed {
         &self,
         request: Request<Streaming<v1::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let timer = RequestTimer::begin(&self.watch_metrics, Consistency::None, 1);
-        let closing = CloseSignal::of(&request, self.router.admission().shutdown());
+        let timer = RequestTimer::begin(&*self.watch_metrics, Consistency::None, Instant::now());
+        let closing = CloseSignal::of(&request, self.door.router().admission().shutdown());
         let opened = until_closed(&closing, self.open(request)).await;
         let watch = timer.end(opened)?;
         let next = |state: Option<(OpenWatch, CancellationToken)>| async move {
@@ -117,7 +118,7 @@ impl FeedService for Feed {
         &self,
         request: Request<v1::SnapshotRequest>,
     ) -> Result<Response<v1::SnapshotResponse>, Status> {
-        let timer = RequestTimer::begin(&self.snapshot_metrics, Consistency::None, 1);
+        let timer = RequestTimer::begin(&*self.snapshot_metrics, Consistency::None, Instant::now());
         let version = timer.end(self.fix(request).await)?;
         Ok(Response::new(v1::SnapshotResponse { version }))
     }

@@ -1,5 +1,5 @@
 //! Implements the gRPC key-value service: parses metadata, records metrics and converts errors to
-//! statuses. [`coracle_server_request::route`] serves the requests.
+//! statuses. The requests enter the data plane through its [`Door`].
 
 use std::sync::Arc;
 
@@ -9,25 +9,28 @@ use coracle_proto::v1;
 use coracle_proto::v1::kv_service_server::KvService;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server_base::metrics::{Consistency, Method};
+use coracle_server_base::metrics::Consistency;
 use coracle_server_request::admission::Share;
+use coracle_server_request::call::Call;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::call::error::mismatched;
 use coracle_server_request::delete_range::{self, DeleteRange, DeleteStream};
-use coracle_server_request::route::Router;
+use coracle_server_request::entry::Door;
+use coracle_server_request::entry::stream::StreamGuard;
 use coracle_server_request::scan::{self, Scan, ScanStream};
 use coracle_server_security::access::Caller;
 use coracle_storage_env::Exec;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::arrivals::Arrivals;
 use super::close_signal::CloseSignal;
-use super::kv_metrics::{KvMetrics, RequestTimer, consistency_of, read_consistency};
+use super::kv_metrics::{KvMetrics, RequestTimer, read_consistency};
+use super::listener::context_of;
 use super::pipeline::{self, Pipeline};
 use super::request_bytes::Upload;
-use super::stream_guard::StreamGuard;
 use super::stream_messages::{arrivals, respond};
 
 type PartStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -35,7 +38,7 @@ type PartStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The data service of a node.
 #[derive(Clone)]
 pub struct Kv {
-    router: Arc<Router>,
+    door: Door,
     exec: Arc<dyn Exec>,
     metrics: Arc<KvMetrics>,
 }
@@ -46,9 +49,9 @@ impl Kv {
     /// [`authenticated`](crate::rpc::authenticate::authenticated) and
     /// [`request_bytes`](crate::rpc::request_bytes), and responses through
     /// [`response_bytes`](crate::rpc::response_bytes).
-    pub fn new(router: Arc<Router>, exec: Arc<dyn Exec>) -> Kv {
-        let metrics = Arc::new(KvMetrics::new(router.metrics()));
-        Kv { router, exec, metrics }
+    pub fn new(door: Door, exec: Arc<dyn Exec>) -> Kv {
+        let metrics = Arc::new(KvMetrics::new(door.router().metrics()));
+        Kv { door, exec, metrics }
     }
 }
 
@@ -62,7 +65,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        self.unary(request, &self.metrics.get, Operation::Get, |response| match response {
+        self.unary(request, Operation::Get, |response| match response {
             Answer::Get(response) => Some(response),
             _ => None,
         })
@@ -73,8 +76,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::BatchGetRequest>,
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
-        self.unary(request, &self.metrics.batch_get, Operation::BatchGet, |response| match response
-        {
+        self.unary(request, Operation::BatchGet, |response| match response {
             Answer::BatchGet(response) => Some(response),
             _ => None,
         })
@@ -85,7 +87,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
-        self.unary(request, &self.metrics.put, Operation::Put, |response| match response {
+        self.unary(request, Operation::Put, |response| match response {
             Answer::Put(response) => Some(response),
             _ => None,
         })
@@ -96,7 +98,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        self.unary(request, &self.metrics.delete, Operation::Delete, |response| match response {
+        self.unary(request, Operation::Delete, |response| match response {
             Answer::Delete(response) => Some(response),
             _ => None,
         })
@@ -107,7 +109,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::WriteRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.unary(request, &self.metrics.write, Operation::Write, |response| match response {
+        self.unary(request, Operation::Write, |response| match response {
             Answer::Write(response) => Some(response),
             _ => None,
         })
@@ -118,7 +120,7 @@ impl KvService for Kv {
         &self,
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.unary(request, &self.metrics.commit, Operation::Commit, |response| match response {
+        self.unary(request, Operation::Commit, |response| match response {
             Answer::Commit(response) => Some(response),
             _ => None,
         })
@@ -129,7 +131,11 @@ impl KvService for Kv {
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<Self::DeleteRangeStream>, Status> {
-        let timer = RequestTimer::begin(&self.metrics.delete_range, Consistency::None, 1);
+        let timer = RequestTimer::begin(
+            self.metrics.delete_range.clone(),
+            Consistency::None,
+            Instant::now(),
+        );
         let begin = async {
             let guard = self.guard(&request, Operation::DeleteRange).await?;
             let rights = Caller::of(&request)?.rights()?;
@@ -138,7 +144,7 @@ impl KvService for Kv {
                 .request_id
                 .iter_mut()
                 .for_each(|id| rights.separate_id(id, guard.ctx.id_secret));
-            let delete = DeleteRange::begin(self.router.clone(), request, guard.ctx).await?;
+            let delete = DeleteRange::begin(self.door.router().clone(), request, guard.ctx).await?;
             Ok((delete_range::open(delete, &*self.exec), guard))
         };
         stream_of(begin.await, timer)
@@ -149,11 +155,12 @@ impl KvService for Kv {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
         let consistency = read_consistency(request.get_ref().read.as_ref());
-        let timer = RequestTimer::begin(&self.metrics.scan, consistency, 1);
+        let timer = RequestTimer::begin(self.metrics.scan.clone(), consistency, Instant::now());
         let begin = async {
             let guard = self.guard(&request, Operation::Scan).await?;
-            let scan = Scan::begin(self.router.clone(), request.into_inner(), guard.ctx).await?;
-            Ok((scan::open(scan, &self.exec), guard))
+            let scan =
+                Scan::begin(self.door.router().clone(), request.into_inner(), guard.ctx).await?;
+            Ok((scan::open(scan, self.door.features().holds.clone(), &self.exec), guard))
         };
         stream_of(begin.await, timer)
     }
@@ -163,13 +170,13 @@ impl KvService for Kv {
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
-        let closing = CloseSignal::of(&request, self.router.admission().shutdown());
+        let closing = CloseSignal::of(&request, self.door.router().admission().shutdown());
         let caller = Caller::of(&request)?.clone();
         let pipeline = Pipeline {
             caller,
-            router: self.router.clone(),
+            door: self.door.clone(),
             metrics: self.metrics.clone(),
-            share: Share::new(self.router.admission().clone()),
+            share: Share::new(self.door.router().admission().clone()),
             keeps_window: request.metadata().contains_key(PIPELINE_WINDOW_HEADER),
             arrivals: request.extensions().get::<Arrivals>().cloned().unwrap_or_default(),
         };
@@ -180,35 +187,28 @@ impl KvService for Kv {
 }
 
 impl Kv {
-    /// Authorizes the request of a stream.
-    async fn guard<T: Message + Clone>(
+    /// Admits the request of a stream.
+    async fn guard<T: Clone>(
         &self,
         request: &Request<T>,
         operation: fn(T) -> Operation,
     ) -> Result<StreamGuard, Fault> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
-        let (caller, message) = (Caller::of(request)?.clone(), request.get_ref());
-        let sized = (operation(message.clone()), message.encoded_len() as u64);
-        StreamGuard::open(&self.router, caller, sized, ctx).await
+        let call = Call::lone(operation(request.get_ref().clone()), context_of(request)?);
+        self.door.open_stream(Caller::of(request)?.clone(), call).await
     }
 
-    /// Passes a unary request to the router and records its metrics.
-    async fn unary<T: Message, A>(
+    /// Serves a unary request and records its metrics.
+    async fn unary<T, A>(
         &self,
         request: Request<T>,
-        method: &Arc<Method>,
         operation: impl FnOnce(T) -> Operation,
         extract: impl FnOnce(Answer) -> Option<A>,
     ) -> Result<Response<A>, Status> {
-        let size = request.get_ref().encoded_len() as u64;
-        let ctx = RequestContext::from_metadata(request.metadata());
-        let rights = Caller::of(&request)?.rights()?;
+        let (ctx, rights) = (context_of(&request), Caller::of(&request)?.rights()?);
         let operation = operation(request.into_inner());
-        let timer = RequestTimer::begin(method, consistency_of(&operation), 1);
+        let timer = self.metrics.start_timer(&operation, Instant::now());
         let served = async {
-            self.router.admission().check_pace()?;
-            let (response, _permit) =
-                self.router.serve_client(&rights, size, Some(operation), &ctx?).await?;
+            let response = self.door.serve(&rights, Call::lone(operation, ctx?)).await?;
             extract(response).ok_or_else(mismatched)
         };
         timer.end(served.await).map(Response::new).map_err(Status::from)

@@ -1,22 +1,23 @@
 //! Counts and times the requests of the key-value service, by method and consistency.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::queue_request::Kind;
-use coracle_server_base::metrics::{Consistency, InFlight, Method, Metrics};
+use coracle_server_base::metrics::{Consistency, Method, Metrics};
 use tokio::time::Instant;
 
 /// Metric handles per method.
 pub(super) struct KvMetrics {
-    pub(super) get: Arc<Method>,
-    pub(super) batch_get: Arc<Method>,
-    pub(super) put: Arc<Method>,
-    pub(super) delete: Arc<Method>,
-    pub(super) write: Arc<Method>,
-    pub(super) commit: Arc<Method>,
+    get: Arc<Method>,
+    batch_get: Arc<Method>,
+    put: Arc<Method>,
+    delete: Arc<Method>,
+    write: Arc<Method>,
+    commit: Arc<Method>,
     pub(super) delete_range: Arc<Method>,
     pub(super) scan: Arc<Method>,
     take: Arc<Method>,
@@ -44,8 +45,8 @@ impl KvMetrics {
         }
     }
 
-    /// Starts measuring a pipelined operation under its unary method's name.
-    pub(super) fn start_timer(&self, operation: &Operation) -> RequestTimer {
+    /// Starts measuring an operation, under its unary method's name.
+    pub(super) fn start_timer(&self, operation: &Operation, now: Instant) -> RequestTimer<&Method> {
         let method = match operation {
             Operation::Get(_) => &self.get,
             Operation::BatchGet(_) => &self.batch_get,
@@ -62,64 +63,48 @@ impl KvMetrics {
                 _ => &self.take,
             },
         };
-        RequestTimer::begin(method, consistency_of(operation), 1)
-    }
-
-    /// Starts measuring a batch of gets, each of which counts as one request.
-    pub(super) fn start_batch_timer(&self, requests: usize) -> RequestTimer {
-        RequestTimer::begin(&self.get, Consistency::Linearizable, requests)
+        RequestTimer::begin(&**method, consistency_of(operation), now)
     }
 }
 
-/// Metrics guard for one request or batch. Dropping it unfinished records a cancellation.
-pub(super) struct RequestTimer {
-    method: Arc<Method>,
+/// Metrics guard for one request. Dropping it unfinished records a cancellation.
+pub(super) struct RequestTimer<M: Deref<Target = Method> = Arc<Method>> {
+    method: M,
     consistency: Consistency,
-    requests: usize,
     began: Instant,
     ended: bool,
-    _in_flight: InFlight,
 }
 
-impl RequestTimer {
-    pub(super) fn begin(
-        method: &Arc<Method>,
-        consistency: Consistency,
-        requests: usize,
-    ) -> RequestTimer {
-        let (_in_flight, began) = (method.begin(requests), Instant::now());
-        let method = method.clone();
-        RequestTimer { method, consistency, requests, began, ended: false, _in_flight }
+impl<M: Deref<Target = Method>> RequestTimer<M> {
+    pub(super) fn begin(method: M, consistency: Consistency, began: Instant) -> RequestTimer<M> {
+        method.in_flight().inc();
+        RequestTimer { method, consistency, began, ended: false }
     }
 
-    /// Records nothing, because another path serves and counts these requests.
-    pub(super) fn discard(mut self) {
-        self.ended = true;
-    }
-
-    pub(super) fn end<T>(mut self, result: Result<T, Fault>) -> Result<T, Fault> {
-        self.ended = true;
-        let elapsed = self.began.elapsed();
-        for _ in 0..self.requests {
-            match &result {
-                Ok(_) => self.method.succeed(self.consistency, elapsed),
-                Err(fault) => self.method.fail(fault.sent_as(), self.consistency, elapsed),
-            }
-        }
+    pub(super) fn end<T>(self, result: Result<T, Fault>) -> Result<T, Fault> {
+        self.end_at(Instant::now(), result.as_ref().err());
         result
     }
-}
 
-impl Drop for RequestTimer {
-    fn drop(&mut self) {
-        if !self.ended {
-            let elapsed = self.began.elapsed();
-            (0..self.requests).for_each(|_| self.method.cancel(self.consistency, elapsed));
+    pub(super) fn end_at(mut self, now: Instant, fault: Option<&Fault>) {
+        self.ended = true;
+        match fault {
+            None => self.method.succeed(self.consistency, now - self.began),
+            Some(fault) => self.method.fail(fault.sent_as(), self.consistency, now - self.began),
         }
     }
 }
 
-pub(super) fn consistency_of(operation: &Operation) -> Consistency {
+impl<M: Deref<Target = Method>> Drop for RequestTimer<M> {
+    fn drop(&mut self) {
+        self.method.in_flight().dec();
+        if !self.ended {
+            self.method.cancel(self.consistency, self.began.elapsed());
+        }
+    }
+}
+
+fn consistency_of(operation: &Operation) -> Consistency {
     match operation {
         Operation::Get(request) => read_consistency(request.read.as_ref()),
         Operation::BatchGet(request) => read_consistency(request.read.as_ref()),

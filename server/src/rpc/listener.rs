@@ -6,7 +6,8 @@
 
 mod http2;
 mod limiter;
-mod ping_delay;
+mod frames;
+mod stream_limit;
 mod connection;
 
 use std::convert::Infallible;
@@ -23,8 +24,11 @@ use axum::response::Response;
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use coracle_proto::cluster::ANY_ROLE;
+use coracle_proto::reason::Fault;
 use coracle_server_base::net::strangers::{Stranger, Strangers};
 use coracle_server_base::net::{Listener, Stream};
+use coracle_server_request::admission::Admission;
+use coracle_server_request::call::context::{Priority, RequestContext};
 use coracle_server_security::tls::{Channel, Tls};
 use coracle_storage_env::exec::Exec;
 use futures_util::stream::{self, StreamExt};
@@ -33,6 +37,7 @@ use limiter::ConnectionSlot;
 pub(crate) use limiter::{ConnectionLimiter, spare_fds};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use stream_limit::{NodeAdmission, StreamLimit, Streams};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
@@ -55,8 +60,12 @@ const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 /// Path suffixes of the calls that last as long as their connection.
 const LONG_LIVED: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 
-/// The current routes.
-type SharedRoutes = Arc<ArcSwap<Handler>>;
+/// What all connections follow: the current routes, and the node's window.
+#[derive(Clone)]
+struct SharedRoutes {
+    current: Arc<ArcSwap<Handler>>,
+    admission: NodeAdmission,
+}
 
 /// The listener's limits and shutdown signal.
 pub(crate) struct Settings {
@@ -87,14 +96,20 @@ impl ClientListener {
         exec: Arc<dyn Exec>,
         routes: Handler,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let shared = Arc::new(ArcSwap::from_pointee(routes));
+        let current = Arc::new(ArcSwap::from_pointee(routes));
+        let shared = SharedRoutes { current, admission: NodeAdmission::default() };
         let handle = Self { routes: shared.clone(), limiter: settings.limiter.clone() };
         (handle, accept(listener, settings, exec, shared))
     }
 
     /// Replaces the routes, also on existing connections. Calls in flight finish on the old ones.
     pub(crate) fn set_routes(&self, routes: Handler) {
-        self.routes.store(Arc::new(routes));
+        self.routes.current.store(Arc::new(routes));
+    }
+
+    /// Makes all connections keep to the window of `admission`. Later calls have no effect.
+    pub(crate) fn follow_window(&self, admission: &Arc<Admission>) {
+        self.routes.admission.get_or_init(|| admission.clone());
     }
 
     /// Whether no client is connected.
@@ -217,10 +232,13 @@ async fn serve(
     channel.set_source(&address);
     let stranger = stranger.map(|stranger| (stranger, channel.clone()));
     let (stream, arrivals) = (http2::in_turns(stream), Arrivals::default());
-    let (connection, closer) = Connection::new(arrivals.watch(stream), slot, stranger);
+    let streams = Streams::new(routes.admission.clone());
+    let limit = StreamLimit::new(streams.clone());
+    let (connection, closer) = Connection::new(arrivals.watch(stream), limit, slot, stranger);
     let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));
     let (calls, needs_primary) = (closer.calls.clone(), closer.needs_primary.clone());
-    let dispatcher = Dispatcher { routes, calls, needs_primary, channel, arrivals };
+    let dispatcher =
+        Dispatcher { routes: routes.current, streams, calls, needs_primary, channel, arrivals };
     let shutdown = closer.wait(age, closing, retired);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
     let result = http2::server().serve_with_incoming_shutdown(dispatcher, incoming, shutdown).await;
@@ -232,7 +250,8 @@ async fn serve(
 /// Service that dispatches each request to the routes current at its arrival.
 #[derive(Clone)]
 struct Dispatcher {
-    routes: SharedRoutes,
+    routes: Arc<ArcSwap<Handler>>,
+    streams: Arc<Streams>,
     calls: CallCounter,
     needs_primary: Arc<AtomicBool>,
     channel: Channel,
@@ -257,7 +276,12 @@ impl Service<Request<tonic::body::Body>> for Dispatcher {
             request.extensions_mut().insert(self.arrivals.clone());
         }
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
-        let guard = (!is_long_lived).then(|| self.calls.begin());
+        let (stream, load) = self.streams.open(request.uri().path());
+        let guard = (stream, (!is_long_lived).then(|| self.calls.begin()));
+        let (running, priority) = load.unzip();
+        if priority == Some(Priority::Low) {
+            request.extensions_mut().insert(Priority::Low);
+        }
         let serving = self.routes.load().serve(request);
         Box::pin(async move {
             // The call is in flight until its whole response is handed to the connection.
@@ -265,9 +289,17 @@ impl Service<Request<tonic::body::Body>> for Dispatcher {
                 let _until_dropped = &guard;
                 frame
             };
-            serving.await.map(|response| response.map(|body| Body::new(body.map_frame(keep_guard))))
+            let response = serving.await;
+            drop(running);
+            response.map(|response| response.map(|body| Body::new(body.map_frame(keep_guard))))
         })
     }
+}
+
+/// Builds the context of a plain call, with its rank on its connection.
+pub(super) fn context_of<T>(request: &tonic::Request<T>) -> Result<RequestContext, Fault> {
+    let priority = request.extensions().get().copied().unwrap_or(Priority::Normal);
+    Ok(RequestContext { priority, ..RequestContext::from_metadata(request.metadata())? })
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use coracle_backup::load::{self, File, LOADS_MAX, LoadError, ROUND_BYTES_MAX, Si
 use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys};
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 use coracle_proto::v1;
-use coracle_server_request::call::context::RequestContext;
+use coracle_server_request::call::context::{Priority, RequestContext};
 use coracle_server_request::import::{charge, import};
 use coracle_server_request::route::Router;
 use coracle_server_security::access::Caller;
@@ -92,7 +92,7 @@ impl Loads {
         let bucket = self.open(&request.url)?;
         let sink = NodeSink { loads: self, caller, ctx };
         let bytes = file.memory_bytes(request, sink.round_bytes_max());
-        admission.check_pace()?;
+        admission.check_capacity(Priority::Normal, 1)?;
         let _slot = self.take_slot(bytes)?;
         let mut reservation = admission.force_reserve(0);
         reservation.resize(bytes)?;

@@ -1,5 +1,5 @@
 //! Implements the pipeline stream: runs a bounded number of operations concurrently through
-//! [`coracle_server_request::route`], each with its own timeout, and responds in completion order.
+//! the [`Door`], each with its own timeout, and responds in completion order.
 //!
 //! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
 //! its permit forever. Three limits bound what a caller can hold. Reading stops at
@@ -11,11 +11,10 @@
 //! against the byte budget from arrival. Operations over budget are rejected and dropped
 //! immediately.
 //!
-//! Gets in one message for the same local shard run as one batch, and so do puts. Responses that
-//! are ready together are sent in one message.
+//! A message enters in [`runs`]. Responses that are ready together are sent in one message.
 //!
 //! Each message carries the node's window. A caller that has promised to keep to it also gets empty
-//! messages while its requests are still arriving. Of other callers, the node refuses the excess.
+//! messages while its requests are still arriving.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,20 +26,17 @@ use coracle_proto::limits::{
     DEADLINE_MAX, PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX, PIPELINE_PROGRESS_INTERVAL,
 };
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
-use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Stage;
-use coracle_server_request::admission::{Admission, Permit, Reservation, Share};
-use coracle_server_request::call::context::RequestContext;
-use coracle_server_request::call::response::{payload_bytes, to_pipeline, value_bytes};
-use coracle_server_request::get::run::GetBatch;
-use coracle_server_request::route::Router;
-use coracle_server_request::write::run::{PutBatch, PutResult, group_puts};
+use coracle_server_request::admission::{Admission, Reservation, Share};
+use coracle_server_request::call::context::{Priority, RequestContext};
+use coracle_server_request::call::response::to_pipeline;
+use coracle_server_request::call::{Call, CallResult};
+use coracle_server_request::entry::{Door, runs};
 use coracle_server_security::access::{Caller, Rights};
 use coracle_storage_env::Exec;
 use futures_util::FutureExt;
-use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -49,16 +45,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use super::arrivals::Arrivals;
-use super::kv_metrics::{KvMetrics, RequestTimer};
+use super::kv_metrics::KvMetrics;
 use super::stream_messages::Arrival;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
 /// fails and releases its resources.
 const UNREAD_TIMEOUT: Duration = DEADLINE_MAX;
-
-/// Timeout of a get batch, after which each get is served individually. A batch takes longer only
-/// if the shard or one of the gets has a problem.
-const BATCH_TIMEOUT_MS: u64 = 500;
 
 /// How long a closing pipeline waits for an idle moment, so that a sequential caller loses no
 /// request. Requests sent after the close are never read, and the client resends them elsewhere.
@@ -66,16 +58,12 @@ const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Interval for polling for that moment.
 const IDLE_POLL: Duration = Duration::from_millis(1);
 
-/// How long the refusals of excess operations wait for a response with which to share a write to
-/// the socket. That write is most of their cost.
-const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(200);
-
 /// What a pipeline's operations use.
 pub(super) struct Pipeline {
     pub(super) caller: Caller,
-    pub(super) router: Arc<Router>,
+    pub(super) door: Door,
     pub(super) metrics: Arc<KvMetrics>,
-    pub(super) share: Share,
+    pub(super) share: Arc<Share>,
     /// Whether the caller has sent the header `coracle-window`.
     pub(super) keeps_window: bool,
     pub(super) arrivals: Arrivals,
@@ -92,7 +80,7 @@ pub(super) fn open(
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
     let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
     let (queue, stopped) = (unread.clone(), stop.clone());
-    let admission = pipeline.router.admission().clone();
+    let admission = pipeline.door.router().admission().clone();
     let drive = async move {
         stopped.run_until_cancelled(drive(pipeline, requests, (ctx, closing), queue)).await;
     };
@@ -114,7 +102,7 @@ async fn drive(
         wait_until_idle(&all_slots).await;
     };
     let (closing, error_queue) = (EndGuard(queue.clone()), queue.clone());
-    let stages = pipeline.router.metrics().stages();
+    let stages = pipeline.door.router().metrics().stages();
     let pipeline = &pipeline;
     let serve = requests
         .take_until(ended)
@@ -126,20 +114,26 @@ async fn drive(
         .flat_map(move |arrival| {
             let arrived = Instant::now();
             let jobs = match arrival {
-                Arrival::Requests(batch) => admit_message(pipeline, batch),
-                Arrival::Refused(refusals) => vec![Job::Excess(refusals)],
+                Arrival::Requests(batch) => queue_message(pipeline, batch),
+                Arrival::Refused(requests, fault) => vec![Job { requests, queued: Err(fault) }],
             };
             stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
         })
         .then(move |(job, arrived)| {
-            let slots = slots.clone().acquire_many_owned(job.operations());
+            let slots = slots.clone().acquire_many_owned(job.requests.len() as u32);
             async move { (job, arrived, slots.await.expect("it is never closed")) }
         })
         .map(|(job, arrived, slots)| {
             stages.observe(Stage::Admission, arrived.elapsed());
+            let priority = match (pipeline.share.has_filled_window(), pipeline.keeps_window) {
+                (false, _) => Priority::High,
+                // A client learns the window only from a response.
+                (true, true) => Priority::Normal,
+                (true, false) => Priority::Low,
+            };
             // Counted before the next message is admitted.
-            let is_refused = matches!(job, Job::Excess(_));
-            let running = (!is_refused).then(|| pipeline.share.begin(job.operations() as usize));
+            let running = pipeline.share.begin(job.requests.len());
+            let ctx = RequestContext { priority, ..ctx };
             // Boxed, because the combinators move each future three times.
             Box::pin(run_job(pipeline, job, slots, ctx, &queue)).map(move |()| drop(running))
         })
@@ -198,319 +192,75 @@ fn check_message(arrival: Arrival) -> Result<Arrival, Fault> {
     Ok(arrival)
 }
 
-/// Unit of scheduling: one operation, or a batch of gets or puts.
-enum Job {
-    One(QueuedRequest),
-    /// A batch of gets with its reservation, and the rights that authorized them.
-    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
-    /// Likewise, the puts of one shard.
-    Puts(ShardId, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
-    /// The refusals of operations beyond the window or without room; at least one.
-    Excess(Vec<v1::PipelineResponse>),
+/// A run that waits for room in its pipeline.
+struct Job {
+    requests: Vec<v1::PipelineRequest>,
+    /// Its bytes and its caller's rights, or the error for all its requests.
+    queued: Result<(Reservation, Arc<Rights>), Fault>,
 }
 
-impl Job {
-    fn operations(&self) -> u32 {
-        match self {
-            Job::One(_) => 1,
-            Job::Gets(_, requests, ..) | Job::Puts(_, requests, ..) => requests.len() as u32,
-            Job::Excess(refusals) => refusals.len() as u32,
-        }
-    }
-}
-
-/// A queued operation with its reservation, or the error that rejected it.
-struct QueuedRequest {
-    id: u64,
-    operation: Result<(v1::PipelineRequest, Reservation, Arc<Rights>), Fault>,
-}
-
-/// Admits the operations of a message as far as the window and the byte budget allow.
-fn admit_message(pipeline: &Pipeline, mut batch: v1::PipelineRequests) -> Vec<Job> {
+/// Divides a message into runs, and queues them as far as the byte budget allows.
+fn queue_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
     // The stream outlasts changes of the policy, and perhaps its credential.
-    let rights = match pipeline.caller.rights() {
-        Ok(rights) => rights,
-        Err(fault) => {
-            let refuse = |request| Job::One(reject(pipeline, request, fault.clone()));
-            return batch.requests.iter().map(refuse).collect();
+    let (router, rights) = (pipeline.door.router(), pipeline.caller.rights());
+    let queue = |mut requests: Vec<v1::PipelineRequest>| {
+        let bytes = requests.iter().map(|it| (it.encoded_len() + size_of_val(it)) as u64).sum();
+        let mut reserved = router.admission().force_reserve(0);
+        let queued = rights.clone().and_then(|it| reserved.resize(bytes).map(|()| (reserved, it)));
+        if let Err(fault) = &queued {
+            let now = Instant::now();
+            // Uncounted keys and values must not wait.
+            for operation in requests.iter_mut().filter_map(|request| request.operation.take()) {
+                pipeline.metrics.start_timer(&operation, now).end_at(now, Some(fault));
+            }
         }
+        Job { requests, queued }
     };
-    let mut jobs = Vec::from_iter(refuse_excess(pipeline, &mut batch.requests));
-    let single = |request| Job::One(enqueue(pipeline, &rights, request));
-    let batches = pipeline.router.batch_gets(&batch.requests, &rights);
-    let puts = group_puts(pipeline.router.map().current().as_deref(), &batch.requests);
-    let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
-    // Over budget, the operations stay in `requests`: some of them may fit individually.
-    let mut take = |indexes: &[usize]| {
-        let bytes = indexes.iter().filter_map(|index| requests[*index].as_ref()).map(queued_bytes);
-        let mut reserved = pipeline.router.admission().force_reserve(0);
-        reserved.resize(bytes.sum()).ok()?;
-        let mut batched = Vec::with_capacity(indexes.len());
-        batched.extend(indexes.iter().filter_map(|index| requests[*index].take()));
-        Some((batched, reserved))
-    };
-    for gets in batches {
-        if let Some((batched, reserved)) = take(&gets.indexes) {
-            jobs.push(Job::Gets(gets, batched, reserved, rights.clone()));
-        }
-    }
-    for (shard, indexes) in puts {
-        if let Some((batched, reserved)) = take(&indexes) {
-            jobs.push(Job::Puts(shard, batched, reserved, rights.clone()));
-        }
-    }
-    jobs.extend(requests.into_iter().flatten().map(single));
-    jobs
+    runs::of(router.map().current().as_deref(), batch.requests).into_iter().map(queue).collect()
 }
 
-/// Removes the requests beyond the window of a caller that ignores it, and refuses them.
-fn refuse_excess(pipeline: &Pipeline, requests: &mut Vec<v1::PipelineRequest>) -> Option<Job> {
-    if pipeline.keeps_window {
-        return None;
-    }
-    let (room, fault) = pipeline.share.room().filter(|(room, _)| *room < requests.len())?;
-    let refuse = |request: v1::PipelineRequest| {
-        // Only the metrics need its result.
-        drop(reject(pipeline, &request, fault.clone()));
-        to_pipeline(request.id, Err(fault.clone()))
-    };
-    Some(Job::Excess(requests.drain(room..).map(refuse).collect()))
-}
-
-fn enqueue(
-    pipeline: &Pipeline,
-    rights: &Arc<Rights>,
-    request: v1::PipelineRequest,
-) -> QueuedRequest {
-    let mut reserved = pipeline.router.admission().force_reserve(0);
-    match reserved.resize(queued_bytes(&request)) {
-        Ok(()) => {
-            QueuedRequest { id: request.id, operation: Ok((request, reserved, rights.clone())) }
-        }
-        Err(fault) => reject(pipeline, &request, fault),
-    }
-}
-
-fn reject(pipeline: &Pipeline, request: &v1::PipelineRequest, fault: Fault) -> QueuedRequest {
-    let operation = match &request.operation {
-        Some(operation) => pipeline.metrics.start_timer(operation).end(Err(fault)),
-        None => Err(fault),
-    };
-    QueuedRequest { id: request.id, operation }
-}
-
-/// Returns the memory that a queued operation uses.
-fn queued_bytes(request: &v1::PipelineRequest) -> u64 {
-    request.encoded_len() as u64 + size_of::<v1::PipelineRequest>() as u64
-}
-
-/// Serves one unit, and publishes each response as soon as it is ready.
+/// Serves one run, and publishes each response as soon as it is ready.
 async fn run_job(
     pipeline: &Pipeline,
-    job: Job,
+    Job { requests, queued }: Job,
     mut slots: OwnedSemaphorePermit,
     ctx: RequestContext,
     queue: &Mutex<ResponseQueue>,
 ) {
-    let (gets, requests, reservation, rights) = match job {
-        Job::One(queued) => {
-            let ready = serve_queued(pipeline, queued, slots, ctx).await;
-            return queue.lock().push([ready]);
+    // The door counts the bytes from here on. A caller that reads no responses can keep a run queued
+    // until after a revocation.
+    let (caller, began) = (&pipeline.caller, Instant::now());
+    let rights =
+        queued.and_then(|(_, it)| if caller.is_current(&it) { Ok(it) } else { caller.rights() });
+    let (mut open, mut run) =
+        (Vec::with_capacity(requests.len()), Vec::with_capacity(requests.len()));
+    let mut refused = Vec::new();
+    for (index, request) in requests.into_iter().enumerate() {
+        let timer = request.operation.as_ref().map(|it| pipeline.metrics.start_timer(it, began));
+        open.push((request.id, timer));
+        let ctx = ctx.pipelined(began, request.timeout_ms);
+        match rights.as_ref().map_err(Fault::clone).and_then(|_| Call::unpack(index, request, ctx))
+        {
+            Ok(call) => run.push(call),
+            Err(fault) => refused.push((index, Err(fault))),
         }
-        Job::Puts(shard, requests, reservation, rights) => {
-            // The request permits account for the bytes from here on.
-            drop(reservation);
-            return run_puts(pipeline, &rights, shard, requests, slots, ctx, queue).await;
-        }
-        Job::Excess(refusals) => return send_refusals(refusals, slots, queue).await,
-        Job::Gets(gets, requests, reservation, rights) => (gets, requests, reservation, rights),
-    };
-    let began = Instant::now();
-    // The request permit accounts for the bytes from here on.
-    drop(reservation);
-    let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
-    let is_charged = pipeline.caller.is_current(&rights) && gets.charge(&rights, bytes);
-    let ctx = RequestContext { is_charged, ..ctx };
-    let batch = match is_charged {
-        true => serve_get_batch(pipeline, &rights, &gets, &requests, bytes, ctx).await,
-        false => None,
-    };
-    let Some((responses, reserved)) = batch else {
-        let mut slot = || slots.split(1).expect("one slot per operation");
-        let spent_ms = began.elapsed().as_millis() as u64;
-        let singles = requests.into_iter().map(|request| {
-            let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
-            let request = v1::PipelineRequest { timeout_ms, ..request };
-            serve_queued(pipeline, enqueue(pipeline, &rights, request), slot(), ctx)
-        });
-        let mut singles: FuturesUnordered<_> = singles.collect();
-        while let Some(ready) = singles.next().await {
-            queue.lock().push([ready]);
-        }
-        return;
-    };
-    pipeline.router.trace_gets(&gets, &requests, began);
-    // The responses leave in order, so the last one holds the slots and bytes of all.
-    let (last, mut held) = (requests.len() - 1, Some((slots, reserved)));
-    let ready = requests.iter().zip(responses).enumerate().map(|(at, (request, response))| {
-        let (_slot, _reservation) = held.take_if(|_| at == last).unzip();
-        let response = to_pipeline(request.id, Ok(Answer::Get(response)));
-        ReadyResponse { response, _slot, _reservation }
-    });
-    queue.lock().push(ready);
-}
-
-/// Queues refusals, which leave with the next response or after [`REFUSAL_WAIT_MAX`].
-async fn send_refusals(
-    refusals: Vec<v1::PipelineResponse>,
-    mut slots: OwnedSemaphorePermit,
-    queue: &Mutex<ResponseQueue>,
-) {
-    let ready = |response| ReadyResponse { response, _slot: slots.split(1), _reservation: None };
-    queue.lock().ready.extend(refusals.into_iter().map(ready));
-    tokio::time::sleep(REFUSAL_WAIT_MAX).await;
-    queue.lock().wake();
-}
-
-/// The id, timer and slot of a put in a batch.
-type PutTag = (u64, RequestTimer, OwnedSemaphorePermit);
-
-/// Serves the puts of one shard as a batch, and concurrently those that the batch does not accept.
-async fn run_puts(
-    pipeline: &Pipeline,
-    rights: &Arc<Rights>,
-    shard: ShardId,
-    requests: Vec<v1::PipelineRequest>,
-    mut slots: OwnedSemaphorePermit,
-    ctx: RequestContext,
-    queue: &Mutex<ResponseQueue>,
-) {
-    let mut batch = match pipeline.caller.is_current(rights) {
-        true => PutBatch::<PutTag>::begin(&pipeline.router, rights, shard, &requests, ctx),
-        false => None,
-    };
-    let mut slot = || slots.split(1).expect("one slot per operation");
-    let mut singles = Vec::new();
-    for mut request in requests {
-        let id = request.id;
-        let added = batch.as_mut().map(|batch| {
-            batch.add(&mut request, |put| (id, pipeline.metrics.start_timer(put), slot()))
-        });
-        let queued = match added {
-            Some(Ok(true)) => continue,
-            Some(Ok(false)) | None => enqueue(pipeline, rights, request),
-            Some(Err(fault)) => reject(pipeline, &request, fault),
-        };
-        singles.push(serve_queued(pipeline, queued, slot(), ctx));
     }
-    let together = async move {
-        let Some(batch) = batch else { return };
-        batch.serve(|results| queue.lock().push(results.into_iter().map(put_response))).await;
+    let mut respond = |results: Vec<CallResult>, reserved: Reservation| {
+        // The responses leave in order, so the last one holds the slots and bytes of all.
+        let (now, last) = (Instant::now(), results.len() - 1);
+        let mut held = slots.split(results.len()).zip(Some(reserved));
+        queue.lock().push(results.into_iter().enumerate().map(|(at, (index, result))| {
+            let (id, timer) = &mut open[index];
+            timer.take().into_iter().for_each(|timer| timer.end_at(now, result.as_ref().err()));
+            let (_slot, _reservation) = held.take_if(|_| at == last).unzip();
+            ReadyResponse { response: to_pipeline(*id, result), _slot, _reservation }
+        }));
     };
-    let individually = async move {
-        if singles.is_empty() {
-            return;
-        }
-        let mut singles: FuturesUnordered<_> = singles.into_iter().collect();
-        while let Some(ready) = singles.next().await {
-            queue.lock().push([ready]);
-        }
-    };
-    futures_util::future::join(together, individually).await;
-}
-
-fn put_response(((id, timer, slot), result): (PutTag, PutResult)) -> ReadyResponse {
-    let mut reserved = None;
-    let response = timer.end(result).map(|(response, permit)| {
-        reserved = Some(permit.end(payload_bytes(&response)));
-        response
-    });
-    ReadyResponse { response: to_pipeline(id, response), _slot: Some(slot), _reservation: reserved }
-}
-
-/// Returns an operation's timeout; 0 in the request selects the maximum.
-fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
-    let max = DEADLINE_MAX.as_millis() as u64;
-    if request.timeout_ms == 0 { max } else { request.timeout_ms.min(max) }
-}
-
-/// Serves a batch of gets and returns the responses with their reservation, or `None` if they must
-/// be served individually.
-async fn serve_get_batch(
-    pipeline: &Pipeline,
-    rights: &Rights,
-    gets: &GetBatch,
-    requests: &[v1::PipelineRequest],
-    bytes: u64,
-    ctx: RequestContext,
-) -> Option<(Vec<v1::GetResponse>, Reservation)> {
-    // One slow get must not use up the others' timeouts.
-    let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
-    let longest = pipeline.router.timing().stretch(Duration::from_millis(BATCH_TIMEOUT_MS), 2);
-    let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, longest.as_millis() as u64));
-    // A slow batch is logged once, with the first trace id.
-    let traced = requests.iter().find(|request| !request.trace_context.is_empty());
-    let ctx = traced.map_or(ctx, |request| ctx.with_trace(&request.trace_context));
-    let timer = pipeline.metrics.start_batch_timer(requests.len());
-    let served = pipeline.router.serve_get_batch(rights, gets, bytes, &ctx);
-    let Some((responses, permit)) = served.await else {
-        timer.discard();
-        return None;
-    };
-    // Record the success; the returned value is not needed.
-    let _ = timer.end(Ok(()));
-    let response_bytes: usize = responses.iter().map(|it| value_bytes(&it.entry)).sum();
-    Some((responses, permit.end(response_bytes as u64)))
-}
-
-async fn serve_queued(
-    pipeline: &Pipeline,
-    queued: QueuedRequest,
-    slot: OwnedSemaphorePermit,
-    ctx: RequestContext,
-) -> ReadyResponse {
-    let mut reserved = None;
-    let response = match queued.operation {
-        Ok((request, reservation, rights)) => {
-            let served = serve_one(pipeline, rights, request, reservation, ctx).await;
-            served.map(|(response, permit)| {
-                reserved = Some(permit.end(payload_bytes(&response)));
-                response
-            })
-        }
-        Err(fault) => Err(fault),
-    };
-    ReadyResponse {
-        response: to_pipeline(queued.id, response),
-        _slot: Some(slot),
-        _reservation: reserved,
+    if !refused.is_empty() {
+        respond(refused, pipeline.door.router().admission().force_reserve(0));
     }
-}
-
-async fn serve_one(
-    pipeline: &Pipeline,
-    rights: Arc<Rights>,
-    request: v1::PipelineRequest,
-    reservation: Reservation,
-    ctx: RequestContext,
-) -> Result<(Answer, Permit), Fault> {
-    let size = request.encoded_len() as u64;
-    let ctx = ctx.pipelined(request.timeout_ms).with_features(request.needs);
-    let ctx = ctx.with_trace(&request.trace_context);
-    let operation = request.operation;
-    let timer = operation.as_ref().map(|operation| pipeline.metrics.start_timer(operation));
-    // The request permit accounts for the bytes from here on.
-    drop(reservation);
-    // A caller that reads no responses can keep an operation queued until after a revocation.
-    let caller = &pipeline.caller;
-    let rights = if caller.is_current(&rights) { Ok(rights) } else { caller.rights() };
-    let served = match rights {
-        Ok(rights) => pipeline.router.serve_client(&rights, size, operation, &ctx).await,
-        Err(fault) => Err(fault),
-    };
-    match timer {
-        Some(timer) => timer.end(served),
-        None => served,
+    if let Ok(rights) = rights {
+        pipeline.door.serve_run(&rights, run, &mut respond).await;
     }
 }
 

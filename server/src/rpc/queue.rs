@@ -14,57 +14,57 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::queue_request::Kind;
 use coracle_proto::v1::queue_service_server::QueueService;
 use coracle_proto::{queue, v1};
+use coracle_server_request::call::Call;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::call::error::mismatched;
+use coracle_server_request::entry::Door;
 use coracle_server_request::queue::{check_keyspace, keyspace_name, wait_within};
-use coracle_server_request::route::Router;
 use coracle_server_security::access::Caller;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
 use super::kv_metrics::KvMetrics;
-use super::stream_guard::StreamGuard;
+use super::listener::context_of;
 
 /// Longest time after a wait's end for which its answer is awaited.
 const SLACK: Duration = Duration::from_secs(2);
 
 /// The queue service of a node.
 #[derive(Clone)]
-pub struct Queues {
-    router: Arc<Router>,
+pub struct QueueApi {
+    door: Door,
     metrics: Arc<KvMetrics>,
     known: Arc<Mutex<KnownQueues>>,
 }
 
 /// What a call needs apart from its message.
-struct Call<'a> {
-    service: &'a Queues,
+struct QueueCall<'a> {
+    service: &'a QueueApi,
     caller: Caller,
     ctx: RequestContext,
     closing: CancellationToken,
 }
 
-impl Queues {
+impl QueueApi {
     /// Creates the service. It needs the same wrappers and message sizes as
     /// [`Kv`](crate::rpc::kv::Kv).
-    pub fn new(router: Arc<Router>) -> Queues {
-        Queues {
-            metrics: Arc::new(KvMetrics::new(router.metrics())),
-            router,
+    pub fn new(door: Door) -> QueueApi {
+        QueueApi {
+            metrics: Arc::new(KvMetrics::new(door.router().metrics())),
+            door,
             known: Arc::default(),
         }
     }
 
-    fn open<T>(&self, request: Request<T>) -> Result<(Call<'_>, T), Fault> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
-        let closing = CloseSignal::of(&request, self.router.admission().shutdown());
+    fn open<T>(&self, request: Request<T>) -> Result<(QueueCall<'_>, T), Fault> {
+        let ctx = context_of(&request)?;
+        let closing = CloseSignal::of(&request, self.door.router().admission().shutdown());
         let (caller, ctx) =
             (Caller::of(&request)?.clone(), RequestContext { may_wait: true, ..ctx });
-        Ok((Call { service: self, caller, ctx, closing }, request.into_inner()))
+        Ok((QueueCall { service: self, caller, ctx, closing }, request.into_inner()))
     }
 
     async fn settle<T>(
@@ -79,7 +79,7 @@ impl Queues {
 }
 
 #[tonic::async_trait]
-impl QueueService for Queues {
+impl QueueService for QueueApi {
     async fn push(
         &self,
         request: Request<v1::PushRequest>,
@@ -88,7 +88,7 @@ impl QueueService for Queues {
         queue_keys::check_name("queue", &push.queue, NAME_MAX)?;
         queue_keys::check_body(&push.body)?;
         call.check_queues(&push.keyspace).await?;
-        let (now_ms, id) = self.router.stamp_push(push.request_id)?;
+        let (now_ms, id) = self.door.features().queues.stamp_push(push.request_id)?;
         let put = v1::PutRequest {
             keyspace: keyspace_name(&push.keyspace).to_owned(),
             key: QueueKey::Due(queue::after(now_ms, push.delay_ms), id).encode(&push.queue),
@@ -167,13 +167,13 @@ impl QueueService for Queues {
     }
 }
 
-impl Call<'_> {
+impl QueueCall<'_> {
     /// Checks that the keyspace which a push names, if any, holds queues. The put would not.
     async fn check_queues(&self, name: &str) -> Result<(), Fault> {
         if name.is_empty() {
             return Ok(());
         }
-        let router = &self.service.router;
+        let router = self.service.door.router();
         let id = KeyspaceId(router.keyspace_id(name, &self.ctx).await?);
         let map = router.current_map()?;
         map.keyspace_by_id(id).map_or(Ok(()), |keyspace| check_keyspace(&map, keyspace))
@@ -182,7 +182,7 @@ impl Call<'_> {
     /// Fails unless the caller may write the `task`, and its queue exists. A queue that only its
     /// tasks show is marked as created, so that it outlasts them.
     async fn require_queue(&self, keyspace: &str, queue: &str, task: &Bytes) -> Result<(), Fault> {
-        let Queues { router, known, .. } = self.service;
+        let QueueApi { door, known, .. } = self.service;
         let put = |key| {
             Operation::Put(v1::PutRequest {
                 keyspace: keyspace.to_owned(),
@@ -191,9 +191,9 @@ impl Call<'_> {
             })
         };
         let rights = self.caller.rights()?;
-        router.authorize(&rights, &put(task.clone()), &self.ctx).await?;
+        door.authorize(&rights, &put(task.clone()), &self.ctx).await?;
         let created = QueueKey::Created.encode(queue);
-        if router.find_queue(keyspace, queue, self.ctx).await? != created {
+        if door.features().queues.find_queue(keyspace, queue, self.ctx).await? != created {
             // The push reports what refuses writes.
             drop(self.serve(put(created)).await);
         }
@@ -203,14 +203,10 @@ impl Call<'_> {
 
     /// Serves an operation as a pipeline would.
     async fn serve(&self, operation: Operation) -> Result<Answer, Fault> {
-        let Queues { router, metrics, .. } = self.service;
-        let (rights, bytes) = (self.caller.rights()?, operation.encoded_len() as u64);
-        let timer = metrics.start_timer(&operation);
-        let served = async {
-            router.admission().check_pace()?;
-            router.serve_client(&rights, bytes, Some(operation), &self.ctx).await
-        };
-        timer.end(served.await).map(|(answer, _permit)| answer)
+        let QueueApi { door, metrics, .. } = self.service;
+        let rights = self.caller.rights()?;
+        let timer = metrics.start_timer(&operation, Instant::now());
+        timer.end(door.serve(&rights, Call::lone(operation, self.ctx)).await)
     }
 
     async fn write(&self, kind: Kind) -> Result<v1::QueueResponse, Fault> {
@@ -219,19 +215,19 @@ impl Call<'_> {
 
     /// Waits for a task. If the connection is closing, the time is up.
     async fn wait(&self, mut wait: v1::WaitRequest) -> Result<v1::QueueResponse, Fault> {
-        let (router, rights) = (&self.service.router, self.caller.rights()?);
+        let (door, rights) = (&self.service.door, self.caller.rights()?);
         wait.take_id.iter_mut().for_each(|id| rights.separate_id(id, self.ctx.id_secret));
         // A wait that begins again after a failover must leave time for the take.
         let until = Instant::now() + Duration::from_millis(wait.wait_ms);
         let deadline =
             until + self.ctx.deadline.saturating_duration_since(until).min(SLACK * 2) / 2;
-        let (bytes, wait) = (wait.encoded_len() as u64, operation_of(Kind::Wait(wait)));
+        let wait = operation_of(Kind::Wait(wait));
         let (caller, ctx) = (self.caller.clone(), RequestContext { deadline, ..self.ctx });
-        let guard = StreamGuard::open(router, caller, (wait.clone(), bytes), ctx).await?;
+        let guard = door.open_stream(caller, Call::lone(wait.clone(), ctx)).await?;
         tokio::select! {
             biased;
             () = self.closing.cancelled() => Ok(v1::QueueResponse::default()),
-            answer = router.await_task(&wait, &guard.ctx) => response_of(answer?),
+            answer = door.features().queues.await_task(&wait, &guard.ctx) => response_of(answer?),
         }
     }
 }

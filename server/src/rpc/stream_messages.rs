@@ -14,7 +14,6 @@ use bytes::Bytes;
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
-use coracle_server_request::response::to_pipeline;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -36,8 +35,8 @@ const ID_KEY: u64 = (1 << 3) | VARINT;
 /// A message of a pipeline's caller.
 pub(super) enum Arrival {
     Requests(v1::PipelineRequests),
-    /// The refusals of a message that found no room; at least one.
-    Refused(Vec<v1::PipelineResponse>),
+    /// The requests of a message that found no room, with only their ids; at least one.
+    Refused(Vec<v1::PipelineRequest>, Fault),
 }
 
 /// A body among a response's extensions, which must be `Clone` and `Sync`.
@@ -130,7 +129,8 @@ async fn refuse(upload: &mut Upload, length: usize, fault: Fault) -> Result<Arri
     if ids.is_empty() {
         return Ok(Arrival::Requests(v1::PipelineRequests::default()));
     }
-    Ok(Arrival::Refused(ids.into_iter().map(|id| to_pipeline(id, Err(fault.clone()))).collect()))
+    let request = |id| v1::PipelineRequest { id, ..Default::default() };
+    Ok(Arrival::Refused(ids.into_iter().map(request).collect(), fault))
 }
 
 /// A message that is read without being kept. Its methods return `None` if it is malformed.

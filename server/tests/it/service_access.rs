@@ -20,6 +20,7 @@ use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{request_bytes, response_bytes};
 use coracle_server_base::clock::RealClock;
+use coracle_server_request::call::Call;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_security::access::{Access, AccessParts, Caller};
 use coracle_server_security::audit::{Audit, Destination};
@@ -74,7 +75,7 @@ impl Setup {
         access.install(Some(policy), 1);
         let header = format!("Bearer {TOKEN}");
         let caller = Caller::new(&access, "Test", Channel::plain(), Some(header.as_bytes()));
-        let kv = Kv::new(nodes.one.router.clone(), exec.clone());
+        let kv = Kv::new(nodes.one.door.clone(), exec.clone());
         let admission = nodes.one.router.admission();
         let routes = Handler::from(Routes::new(KvServiceServer::new(kv.clone())));
         let routes = request_bytes::counted(routes, admission, 64 << 20, &nodes.one.metrics);
@@ -245,9 +246,9 @@ async fn a_retry_under_another_principal_is_applied_once() {
     let version_with = async |secret: &'static str| {
         let mut metadata = MetadataMap::new();
         metadata.insert(ID_SECRET, secret.parse().unwrap());
-        let ctx = RequestContext::from_metadata(&metadata).unwrap().pipelined(0);
+        let ctx = RequestContext::from_metadata(&metadata).unwrap();
         let (rights, write) = (caller.rights().unwrap(), Operation::Put(write.clone()));
-        match router.serve_client(&rights, 0, Some(write), &ctx).await.unwrap().0 {
+        match setup.nodes.one.door.serve(&rights, Call::lone(write, ctx)).await.unwrap() {
             Answer::Put(response) => response.version,
             other => panic!("{other:?}"),
         }

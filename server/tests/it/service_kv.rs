@@ -84,7 +84,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
     let access =
         Access::open(AccessParts::plain(Arc::new(FaultyFs::new(1)), exec.clone(), "/".into()));
-    let kv = KvServiceServer::new(Kv::new(router.clone(), exec.clone()))
+    let kv = KvServiceServer::new(Kv::new(nodes.one.door.clone(), exec.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let facts = ClusterApi::new(router, Arc::new(FailingKeyspaces));

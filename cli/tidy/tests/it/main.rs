@@ -13,6 +13,7 @@ mod documents;
 mod edges;
 mod features;
 mod graph;
+mod layers;
 mod lints;
 mod manifests;
 mod native;

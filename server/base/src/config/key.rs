@@ -476,8 +476,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "limits.requests_in_flight",
         kind: Kind::Count(16, 10_000_000),
         default_value: DefaultValue::Fixed("16384"),
-        doc: "Maximum number of requests in flight. While they delay the node's timers by 100 ms \
-             or more, it admits fewer, down to 256.",
+        doc: "Maximum number of requests in flight. A node that lacks processor time admits \
+             fewer by itself.",
     },
     Key {
         name: "limits.request_bytes_in_flight",

@@ -209,10 +209,9 @@ impl LazyHistogram {
 }
 
 impl Method {
-    /// Counts `requests` as in flight until the guard is dropped.
-    pub fn begin(&self, requests: usize) -> InFlight {
-        self.in_flight.inc_by(requests as i64);
-        InFlight(self.in_flight.clone(), requests)
+    /// Returns the gauge of its requests in flight.
+    pub fn in_flight(&self) -> &Gauge {
+        &self.in_flight
     }
 
     /// Records a successful request.
@@ -240,16 +239,6 @@ impl Method {
     ) {
         self.requests.with([self.method, code, reason]).inc();
         self.durations[consistency as usize].get().observe(elapsed.as_secs_f64());
-    }
-}
-
-/// Guard that counts requests as in flight.
-#[derive(Debug)]
-pub struct InFlight(Gauge, usize);
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.dec_by(self.1 as i64);
     }
 }
 

@@ -119,13 +119,13 @@ fn every_metric_of_the_table_is_scraped_as_its_kind() {
 fn methods_count_answers_by_code_and_reason() {
     let metrics = Metrics::new(&build());
     let put = metrics.method("Put");
-    let guard = put.begin(1);
+    put.in_flight().inc();
     assert_eq!(metrics.requests_in_flight.get(), 1);
     put.succeed(Consistency::None, Duration::from_millis(3));
     put.succeed(Consistency::None, Duration::from_millis(3));
     put.fail(Reason::NotLeader, Consistency::None, Duration::from_micros(50));
     put.cancel(Consistency::None, Duration::from_secs(1));
-    drop(guard);
+    put.in_flight().dec();
     assert_eq!(metrics.requests_completed(Reason::NotLeader), (4, 1));
     assert_eq!(metrics.requests_completed(Reason::Overloaded), (4, 0));
     let text = metrics.render();

@@ -1,9 +1,10 @@
-//! Shares a saturated node among its pipelines, so that excess load waits in the clients.
+//! Shares a saturated node among its callers, so that excess load waits in the clients.
 //!
-//! All pipelines get the same window, which is the number of operations that each may have in
-//! flight. It shrinks when the node holds more requests than it finishes in [`LATENCY_TARGET`]. That
-//! alone could also mean a stalled shard or a slow disk, which no window helps. So it shrinks only
-//! while timers show that the processor is busy. Pure: measurements are inputs.
+//! The node's **capacity** is the number of requests that it finishes in [`LATENCY_TARGET`]. All
+//! pipelines and connections get the same **window**, which is the number of operations that each may
+//! have in flight. It shrinks when the demand exceeds the capacity. That alone could also mean a
+//! stalled shard or a slow disk, which no window helps. So it shrinks only while timers show that the
+//! processor is busy. Pure: measurements are inputs.
 
 use std::time::Duration;
 
@@ -15,12 +16,14 @@ const REQUESTS_MIN: usize = 128;
 const DELAY_BUSY: Duration = Duration::from_millis(5);
 /// Ticks for which the processor counts as busy after such a timer.
 const BUSY_TICKS: u32 = 5;
-/// Window below which the node refuses the excess of callers that ignore it. Clients up to 0.4
-/// lower their own limit this far, and no further.
-const ENFORCED_SIZE_MAX: usize = 16;
-/// Time for which the window must be so small first. The requests that wait for a failover can
-/// shrink it too, and their callers must not be turned away from the other shards.
-const ENFORCED_AFTER: Duration = Duration::from_secs(3);
+/// Time for which the node must be overloaded before it refuses requests. A burst ends by itself,
+/// and those that wait for a failover must not turn callers away from the other shards.
+const ENFORCED_AFTER: Duration = Duration::from_secs(2);
+/// Lateness of two timers in a row that ends this wait: a heartbeat interval, and a fifth of the
+/// lease. A single one may have met a pause.
+const DELAY_MAX: Duration = Duration::from_millis(100);
+/// Ticks that a caller has for learning of a smaller window.
+const TOLERATED_TICKS: usize = 10;
 /// Weight of the latest tick in the rate. Whole entries finish at once, so one tick says little.
 const RATE_WEIGHT: f64 = 0.25;
 
@@ -35,56 +38,90 @@ pub(super) struct Load {
     pub(super) target: Duration,
     /// Requests that have ended since the previous tick.
     pub(super) finished: usize,
-    pub(super) in_flight: usize,
-    /// Pipelines that have an operation in flight.
-    pub(super) pipelines: usize,
+    /// Requests in flight, and those refused since the previous tick.
+    pub(super) demand: usize,
+    /// Pipelines and connections that have an operation in flight.
+    pub(super) callers: usize,
 }
 
-/// The window of a node's pipelines.
+/// What a node allows until its next tick.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// The window.
+    pub(super) size: usize,
+    /// The largest recent window.
+    pub(super) tolerated: usize,
+    /// The capacity, if the node refuses requests beyond it.
+    pub(super) enforced_capacity: Option<usize>,
+}
+
+/// The window of a node's callers.
 ///
 /// Invariant: `1 <= size <= size_max`.
 #[derive(Debug)]
 pub(super) struct Window {
     size: usize,
     size_max: usize,
+    capacity_max: usize,
+    recent_sizes: [usize; TOLERATED_TICKS],
     finished_per_second: f64,
     busy_ticks: u32,
-    /// Time for which `size` has been below [`ENFORCED_SIZE_MAX`].
-    small_for: Duration,
+    /// Whether the previous timer was late by [`DELAY_MAX`].
+    was_delayed: bool,
+    /// Time for which a busy processor has had too much demand, or has held it back.
+    overloaded_for: Duration,
 }
 
 impl Window {
-    pub(super) fn new(size_max: usize) -> Window {
-        let (size, small_for) = (size_max, Duration::ZERO);
-        Window { size, size_max, finished_per_second: 0.0, busy_ticks: 0, small_for }
+    pub(super) fn new(size_max: usize, capacity_max: usize) -> Window {
+        Window {
+            size: size_max,
+            size_max,
+            capacity_max,
+            recent_sizes: [size_max; TOLERATED_TICKS],
+            finished_per_second: 0.0,
+            busy_ticks: 0,
+            was_delayed: false,
+            overloaded_for: Duration::ZERO,
+        }
     }
 
-    /// Returns whether to refuse the excess of callers that ignore the window.
-    pub(super) fn is_enforced(&self) -> bool {
-        self.small_for >= ENFORCED_AFTER
-    }
-
-    /// Adapts the window to one tick, and returns it.
-    pub(super) fn follow(&mut self, load: Load) -> usize {
+    /// Adapts the limits to one tick.
+    pub(super) fn follow(&mut self, load: Load) -> Limits {
         let rate = load.finished as f64 / load.elapsed.as_secs_f64();
         self.finished_per_second += (rate - self.finished_per_second) * RATE_WEIGHT;
         let is_late = load.late >= DELAY_BUSY;
         self.busy_ticks = if is_late { BUSY_TICKS } else { self.busy_ticks.saturating_sub(1) };
         let capacity = (self.finished_per_second * load.target.as_secs_f64()) as usize;
-        let capacity = capacity.max(REQUESTS_MIN);
-        // Growth hands the room that quiet pipelines leave to the others.
+        let capacity = capacity.max(REQUESTS_MIN).min(self.capacity_max);
+        // Growth hands the room that quiet callers leave to the others.
         let grown = (self.size + self.size / 4 + 1).min(self.size_max);
-        let has_room = load.in_flight * grown <= capacity * self.size;
-        // Unary and forwarded requests have no window, and must not keep a pipeline from its share.
-        let share = capacity / load.pipelines.max(1);
+        let has_room = load.demand * grown <= capacity * self.size;
+        // Forwarded requests have no window, and must not keep a caller from its share.
+        let share = capacity / load.callers.max(1);
         if self.busy_ticks == 0 || has_room || grown <= share {
             self.size = grown;
-        } else if load.in_flight > capacity {
+        } else if load.demand > capacity {
             self.size = share.clamp(1, self.size);
         }
-        let is_small = self.size < ENFORCED_SIZE_MAX;
-        self.small_for = if is_small { self.small_for + load.elapsed } else { Duration::ZERO };
-        self.size
+        self.recent_sizes.rotate_right(1);
+        self.recent_sizes[0] = self.size;
+        let is_overloaded =
+            self.busy_ticks > 0 && (load.demand > capacity || self.size < self.size_max);
+        let was_delayed = std::mem::replace(&mut self.was_delayed, load.late >= DELAY_MAX);
+        self.overloaded_for = match is_overloaded {
+            true if was_delayed && self.was_delayed => ENFORCED_AFTER * 2,
+            // A pause of the process is no overload.
+            true if is_late => self.overloaded_for + load.elapsed.min(DELAY_MAX * 2),
+            // Neither is a stalled shard on a node whose timers are late only now and then.
+            true => self.overloaded_for.min(ENFORCED_AFTER * 2).saturating_sub(load.elapsed / 2),
+            false => Duration::ZERO,
+        };
+        Limits {
+            size: self.size,
+            tolerated: self.recent_sizes.into_iter().fold(1, usize::max),
+            enforced_capacity: (self.overloaded_for >= ENFORCED_AFTER).then_some(capacity),
+        }
     }
 }
 
@@ -98,9 +135,9 @@ mod tests {
     const TICKS_PER_SECOND: usize = 10;
     const SIZE_MAX: usize = 1_024;
 
-    fn load(late_ms: u64, finished: usize, in_flight: usize, pipelines: usize) -> Load {
+    fn load(late_ms: u64, finished: usize, demand: usize, callers: usize) -> Load {
         let (late, target) = (Duration::from_millis(late_ms), LATENCY_TARGET);
-        Load { elapsed: TICK, late, target, finished, in_flight, pipelines }
+        Load { elapsed: TICK, late, target, finished, demand, callers }
     }
 
     /// A client, which learns the window only from a response.
@@ -126,7 +163,7 @@ mod tests {
     impl Model {
         fn new(clients: usize, per_tick: usize) -> Model {
             let client = Client { window: SIZE_MAX, in_flight: 0, waiting: VecDeque::new() };
-            let (window, clients) = (Window::new(SIZE_MAX), vec![client; clients]);
+            let (window, clients) = (Window::new(SIZE_MAX, 4_096), vec![client; clients]);
             Model { window, per_tick, clients, queue: VecDeque::new(), now: 0, calls: 0 }
         }
 
@@ -155,7 +192,8 @@ mod tests {
             let pipelines = self.clients.iter().filter(|client| client.in_flight > 0).count();
             let finished = self.per_tick.min(self.queue.len());
             let late_ms = if finished == self.per_tick { 20 } else { 0 };
-            let window = self.window.follow(load(late_ms, finished, self.queue.len(), pipelines));
+            let window =
+                self.window.follow(load(late_ms, finished, self.queue.len(), pipelines)).size;
             let mut timely = 0;
             for (at, arrived) in self.queue.drain(..finished) {
                 self.clients[at].in_flight -= 1;
@@ -183,22 +221,37 @@ mod tests {
     #[test]
     fn a_stall_or_a_fast_saturated_node_leaves_the_window() {
         for load in [load(1, 0, 4_000, 100), load(50, 5_000, 4_000, 4), load(900, 0, 128, 100)] {
-            let mut window = Window::new(SIZE_MAX);
-            assert!((0..100).all(|_| window.follow(load) == SIZE_MAX), "{load:?}");
+            let mut window = Window::new(SIZE_MAX, 4_096);
+            assert!((0..100).all(|_| window.follow(load).size == SIZE_MAX), "{load:?}");
         }
     }
 
     #[test]
     fn a_pipeline_regains_its_share_beside_requests_without_a_window() {
-        let mut window = Window::new(SIZE_MAX);
-        assert_eq!(window.follow(load(20, 0, 1_000, 100)), 1);
-        let size = (0..30).fold(0, |_, _| window.follow(load(20, 0, 200, 1)));
+        let mut window = Window::new(SIZE_MAX, 4_096);
+        assert_eq!(window.follow(load(20, 0, 1_000, 100)).size, 1);
+        let size = (0..30).fold(0, |_, _| window.follow(load(20, 0, 200, 1)).size);
         assert!((100..=REQUESTS_MIN).contains(&size), "{size}");
     }
 
     #[test]
     fn a_lone_pipeline_can_always_fill_batches() {
-        let mut window = Window::new(SIZE_MAX);
-        assert!((0..100).all(|_| window.follow(load(900, 0, 1_024, 1)) == REQUESTS_MIN));
+        let mut window = Window::new(SIZE_MAX, 4_096);
+        assert!((0..100).all(|_| window.follow(load(900, 0, 1_024, 1)).size == REQUESTS_MIN));
+    }
+
+    #[test]
+    fn only_a_lasting_overload_or_endangered_heartbeats_refuse_requests() {
+        let is_enforced = |demand, delays_ms: &[u64]| {
+            let mut window = Window::new(SIZE_MAX, 4_096);
+            let limits =
+                delays_ms.iter().map(|late_ms| window.follow(load(*late_ms, 30, demand, 9)));
+            limits.fold(false, |_, limits| limits.enforced_capacity.is_some())
+        };
+        assert!(is_enforced(4_000, &[20; 20]) && !is_enforced(4_000, &[20; 19]));
+        assert!(is_enforced(4_000, &[150, 150, 20]) && !is_enforced(4_000, &[60_000, 70, 60_000]));
+        assert!(!is_enforced(4_000, &[150, 150, 0, 0, 0, 0, 0]), "the processor is idle again");
+        assert!(!is_enforced(4_000, &[20, 1, 1, 1].repeat(100)), "a shard has stalled");
+        assert!(!is_enforced(100, &[900; 30]), "so few requests are not the cause");
     }
 }

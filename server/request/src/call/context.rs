@@ -6,7 +6,7 @@ use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::reason::Fault;
 use coracle_proto::trace_context::{self, TraceContext};
 use coracle_proto::{features, limits};
-use coracle_server_security::access::{IdSecret, Rights};
+use coracle_server_security::access::IdSecret;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -49,6 +49,17 @@ pub enum Origin {
     Node,
 }
 
+/// The rank of a request on an overloaded node, which refuses the lowest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// Its caller has more in flight than the window allows.
+    Low,
+    /// A plain gRPC call within its window, or the excess of a pipeline that has yet to learn of it.
+    Normal,
+    /// An operation within its pipeline's window, or one in which another node has invested.
+    High,
+}
+
 /// Deadline, origin and routing options of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestContext {
@@ -69,8 +80,8 @@ pub struct RequestContext {
     pub keyspace_id: u32,
     /// The header [`ID_SECRET`].
     pub id_secret: Option<IdSecret>,
-    /// Whether the request was charged to its limits already, as part of a batch that failed.
-    pub is_charged: bool,
+    /// How long an overloaded node goes on admitting it.
+    pub priority: Priority,
     /// Whether the request may wait for a task, which one in a pipeline may not.
     pub may_wait: bool,
     /// The span to which the request belongs, if it is part of a distributed trace.
@@ -118,10 +129,7 @@ impl RequestContext {
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
     pub fn client(timeout: Option<Duration>) -> RequestContext {
-        let now = Instant::now();
-        // A timeout that overflows counts as none.
-        let caller_deadline = timeout.and_then(|timeout| now.checked_add(timeout));
-        let deadline = now + limits::deadline(timeout);
+        let (deadline, caller_deadline) = deadlines(Instant::now(), timeout);
         RequestContext {
             deadline,
             caller_deadline,
@@ -131,7 +139,7 @@ impl RequestContext {
             required_features: 0,
             keyspace_id: 0,
             id_secret: None,
-            is_charged: false,
+            priority: Priority::High,
             may_wait: false,
             trace: None,
         }
@@ -148,10 +156,11 @@ impl RequestContext {
         }
     }
 
-    /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
-    pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
+    /// Returns the context for a pipelined operation that begins `now`. 0 selects the maximum
+    /// timeout.
+    pub fn pipelined(self, now: Instant, timeout_ms: u64) -> RequestContext {
         let timeout = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
-        let RequestContext { deadline, caller_deadline, .. } = RequestContext::client(timeout);
+        let (deadline, caller_deadline) = deadlines(now, timeout);
         // A stream serves many traces, so its own header does not count.
         RequestContext { deadline, caller_deadline, trace: None, ..self }
     }
@@ -167,17 +176,12 @@ impl RequestContext {
         RequestContext { required_features: self.required_features | required_features, ..self }
     }
 
-    /// Returns the context of a request that `rights` have authorized for a keyspace.
-    pub fn authorized_for(self, rights: &Rights, keyspace: u32) -> RequestContext {
-        RequestContext { keyspace_id: if rights.is_restricted() { keyspace } else { 0 }, ..self }
-    }
-
     /// Builds the context of a request forwarded by another node.
     pub fn forwarded(timeout_ms: u64) -> RequestContext {
         RequestContext {
             origin: Origin::Peer,
             may_forward: false,
-            ..RequestContext::client(None).pipelined(timeout_ms)
+            ..RequestContext::client(None).pipelined(Instant::now(), timeout_ms)
         }
     }
 
@@ -190,6 +194,11 @@ impl RequestContext {
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
+}
+
+/// Returns the node's deadline, and the caller's. A timeout that overflows counts as none.
+fn deadlines(now: Instant, timeout: Option<Duration>) -> (Instant, Option<Instant>) {
+    (now + limits::deadline(timeout), timeout.and_then(|timeout| now.checked_add(timeout)))
 }
 
 /// Subtracts the time reserved for the response.

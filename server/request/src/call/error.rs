@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_raft::command::Entity;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
 use coracle_storage::Error as StorageError;
@@ -187,6 +188,27 @@ fn with_shard(fault: Fault, map: Option<&ShardMap>, shard: ShardId) -> Fault {
 pub fn mismatched() -> Fault {
     Fault::new(Reason::Internal, "the response does not match the request")
         .with_outcome(Outcome::Unknown)
+}
+
+/// Metadata that names the entity on a local replica. The wait removes it, so an error from another
+/// node never has it.
+const ENTITY: &str = "entity";
+
+/// Builds the error for a write that a local replica has refused because of a lock.
+pub(crate) fn locked(shard: ShardId, entity: Entity) -> Fault {
+    let message =
+        "a batch over several entities has locked the key: retry with the same request id";
+    Fault::new(Reason::KeyLocked, message)
+        .with(metadata::SHARD, shard)
+        .with(ENTITY, format!("{}/{}", entity.keyspace, entity.position))
+}
+
+/// Removes the entity from an error of [`locked`], and returns it with its shard.
+pub(crate) fn take_entity(fault: &mut Fault) -> Option<(ShardId, Entity)> {
+    let text = fault.metadata.remove(ENTITY)?;
+    let (keyspace, position) = text.split_once('/')?;
+    let entity = Entity { keyspace: keyspace.parse().ok()?, position: position.parse().ok()? };
+    Some((ShardId(fault.number(metadata::SHARD)?), entity))
 }
 
 #[cfg(test)]

@@ -7,13 +7,10 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::queue_request::Kind;
 use coracle_proto::{queue_keys, v1};
 
-use crate::route::shard_request::ShardRequest;
-
 /// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
 /// epoch.
-pub(crate) fn with_route(operation: &Operation, resolved: &ShardRequest) -> Operation {
-    let route = Some(v1::Route { shard: resolved.shard.0, shard_epoch: resolved.epoch });
-    let mut operation = operation.clone();
+pub(crate) fn with_route(operation: &Operation, route: v1::Route) -> Operation {
+    let (mut operation, route) = (operation.clone(), Some(route));
     match &mut operation {
         Operation::Get(request) => request.route = route,
         Operation::Put(request) => request.route = route,
@@ -184,6 +181,19 @@ pub(crate) fn queue_keyspace(request: &v1::QueueRequest) -> &str {
         | Some(Kind::Wait(v1::WaitRequest { keyspace, .. })) => keyspace,
         None => "",
     })
+}
+
+/// Returns the shard that a get or a write within one entity names, or else that of its first key.
+pub(crate) fn shard_of(map: Option<&ShardMap>, operation: &Operation) -> Option<ShardId> {
+    let route = match operation {
+        Operation::Get(request) => request.route,
+        Operation::Put(request) => request.route,
+        Operation::Delete(request) => request.route,
+        Operation::Write(request) => request.route,
+        _ => return None,
+    };
+    let named = route.map(|route| route.shard).filter(|shard| *shard != 0).map(ShardId);
+    named.or_else(|| shard_of_first_key(map?, operation))
 }
 
 /// Returns the shard of the operation's first key.

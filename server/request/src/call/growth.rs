@@ -13,8 +13,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::command::{self, Change, Condition};
-
-use crate::route::Router;
+use coracle_server_base::shard_map::MapCache;
 
 /// Longest TTL of an empty value that does not count as data. Members renew their keys this way,
 /// and workers claim a sweep, for at most a minute.
@@ -66,15 +65,13 @@ impl Effect {
     }
 }
 
-impl Router {
-    /// Returns whether the keyspace of this name holds the queues or subscriptions of its ring.
-    pub(crate) fn has_consumers(&self, name: &str) -> bool {
-        // Most names need no look at the map.
-        (name.starts_with(QUEUES) || name.starts_with(SUBSCRIPTIONS))
-            && self.map().current().is_some_and(|map| {
-                map.keyspace(name).is_some_and(|keyspace| has_consumers(&map, keyspace))
-            })
-    }
+/// Returns whether the keyspace of this name holds the queues or subscriptions of its ring.
+pub(crate) fn names_consumers(cache: &MapCache, name: &str) -> bool {
+    // Most names need no look at the map.
+    (name.starts_with(QUEUES) || name.starts_with(SUBSCRIPTIONS))
+        && cache.current().is_some_and(|map| {
+            map.keyspace(name).is_some_and(|keyspace| has_consumers(&map, keyspace))
+        })
 }
 
 fn has_consumers(map: &ShardMap, keyspace: &Keyspace) -> bool {

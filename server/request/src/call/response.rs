@@ -6,16 +6,14 @@ use bytes::Bytes;
 use coracle_proto::limits::BATCH_CURRENT_BYTES_MAX;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{ShardId, ShardMap};
-use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply;
 use coracle_raft::clock::HybridTime;
 use coracle_storage::state::Versioned;
+use prost::Message;
 
 use super::error;
-use crate::delete_range::step::{RangeSpec, range_too_large};
-use crate::route::locked::locked;
 
 /// Response type of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,42 +69,6 @@ pub(crate) fn write_response(
     })
 }
 
-/// Builds the response to an atomic delete-range or to one step.
-pub(crate) fn range_deleted(
-    reply: apply::Reply,
-    spec: &RangeSpec,
-    served: v1::Served,
-    map: &ShardMap,
-) -> Result<Answer, Fault> {
-    let served = served_at(&reply, served);
-    match reply.outcome {
-        apply::Outcome::RangeDeleted { version, deleted, next, arc } => {
-            let remaining = spec.remaining(next, arc);
-            let remaining = remaining.ok_or_else(|| {
-                Fault::new(Reason::Internal, "a step covered a different arc than requested")
-            })?;
-            Ok(Answer::DeleteRange(v1::DeleteRangeResponse {
-                deleted: deleted.into(),
-                done: remaining.as_ref().is_none_or(DeleteToken::is_done),
-                resume_token: remaining.map_or_else(Bytes::new, |remaining| remaining.encode()),
-                version,
-                served: Some(served),
-                steps: vec![served],
-            }))
-        }
-        apply::Outcome::RangeTooLarge { limit } => {
-            let message = format!(
-                "more than {limit} keys are in the range (DELETE_RANGE_KEYS_MAX): delete it in steps, without atomic"
-            );
-            Err(with_position(
-                range_too_large("DELETE_RANGE_KEYS_MAX", limit.into(), message),
-                served,
-            ))
-        }
-        rejected => Err(rejection(rejected, map, served)),
-    }
-}
-
 pub(crate) fn reused_id() -> Fault {
     Fault::invalid("request_id", "the request id was already used for another write")
 }
@@ -154,7 +116,7 @@ pub(crate) fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Ser
         apply::Outcome::Invalid { why } => {
             with_position(Fault::new(Reason::InvalidArgument, why), served)
         }
-        apply::Outcome::Locked { entity } => locked(shard, entity),
+        apply::Outcome::Locked { entity } => error::locked(shard, entity),
         // The caller has handled the results of its own kind of request.
         apply::Outcome::Applied { .. }
         | apply::Outcome::Noted { .. }
@@ -258,6 +220,12 @@ pub fn payload_bytes(response: &Answer) -> u64 {
         Answer::PinVersion(_) | Answer::ImportArc(_) | Answer::Error(_) => 0,
     };
     bytes as u64
+}
+
+/// Decodes the error of a `FeedResponse` or a `PolledShard`.
+pub fn decode_error(error: &Bytes) -> Fault {
+    let decoded = v1::PipelineError::decode(error.clone());
+    decoded.map_or_else(|_| error::mismatched(), |error| Fault::from_pipeline(&error))
 }
 
 #[cfg(test)]

@@ -26,11 +26,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::Commits;
 use super::batch::{Batch, Part};
 use super::pace::Timeouts;
 use super::{RETRY_PAUSE, decision};
 use crate::call::error;
-use crate::route::Router;
 use crate::route::rings;
 
 /// Leases after which a step that the router has given up on is not sent again. With the router's
@@ -45,7 +45,7 @@ type Response = (usize, Result<StepOutcome, Refusal>);
 
 /// The prepares and probes of one coordinator.
 pub(super) struct Ballot<'a> {
-    router: &'a Router,
+    commits: &'a Commits,
     batch: &'a Batch,
     trace: Option<TraceContext>,
     /// When the latest steps were sent.
@@ -58,24 +58,24 @@ pub(super) struct Ballot<'a> {
 }
 
 impl<'a> Ballot<'a> {
-    pub(super) fn new(router: &'a Router, batch: &'a Batch, trace: Option<TraceContext>) -> Self {
+    pub(super) fn new(commits: &'a Commits, batch: &'a Batch, trace: Option<TraceContext>) -> Self {
         let (open, locks, members) = Default::default();
-        Ballot { router, batch, trace, began: Instant::now(), open, locks, members }
+        Ballot { commits, batch, trace, began: Instant::now(), open, locks, members }
     }
 
     /// Probes the participants' silent shards. Returns a refusal for each that stays silent.
     pub(super) async fn probe(&mut self) -> Vec<Vote> {
-        let (router, batch) = (self.router, self.batch);
+        let (commits, batch) = (self.commits, self.batch);
         // No prepare has the version 0.
         let probe = |at: usize| (at, self.discard_of(batch.parts[at].write.entity(), 0));
-        let probes = router.silent_parts(batch).into_iter().map(probe).collect();
-        self.collect(probes, router.timeouts(0)).await
+        let probes = commits.silent_parts(batch).into_iter().map(probe).collect();
+        self.collect(probes, commits.timeouts(0)).await
     }
 
     /// Has all participants prepare, and returns one vote for each.
     pub(super) async fn prepare(&mut self) -> Vec<Vote> {
         let (parts, home) = (&self.batch.parts, self.batch.home().entity());
-        let mut timeouts = self.router.timeouts(parts[1..].iter().map(|it| it.write.size()).sum());
+        let mut timeouts = self.commits.timeouts(parts[1..].iter().map(|it| it.write.size()).sum());
         if parts.iter().flat_map(|part| &part.members).any(|(number, _)| *number > 0) {
             // A refusal or a missing vote may concern only some members of a round. The others
             // need all their own votes, and then the time to commit.
@@ -133,14 +133,14 @@ impl<'a> Ballot<'a> {
     /// Waits for the steps that are still open. If the home has stored a decision, `committed` has
     /// the locks that it lists, and every other lock is discarded as soon as its vote is known.
     pub(super) async fn finish(mut self, committed: Option<Locked>) {
-        let (router, trace, mut sent) = (self.router, self.trace, FuturesUnordered::new());
+        let (commits, trace, mut sent) = (self.commits, self.trace, FuturesUnordered::new());
         let ring = self.batch.ring;
         loop {
             for lock in std::mem::take(&mut self.locks) {
                 if committed.as_ref().is_some_and(|committed| !committed.contains(&lock)) {
                     let step = self.discard_of(lock.0, lock.1);
                     // Recovery ends the locks that this misses.
-                    sent.push(async move { drop(router.send_cleanup(&step, ring, trace).await) });
+                    sent.push(async move { drop(commits.send_cleanup(&step, ring, trace).await) });
                 }
             }
             tokio::select! {
@@ -155,13 +155,13 @@ impl<'a> Ballot<'a> {
     /// Sends each step for the part with its index. Returns the votes in the order of the parts,
     /// and then a refusal for each part that has not responded.
     async fn collect(&mut self, steps: Vec<(usize, Step)>, timeouts: Timeouts) -> Vec<Vote> {
-        let (router, batch, trace, began) = (self.router, self.batch, self.trace, Instant::now());
+        let (commits, batch, trace, began) = (self.commits, self.batch, self.trace, Instant::now());
         let (mut missing, mut votes, mut is_refused) = (BTreeMap::new(), BTreeMap::new(), false);
         for (at, step) in steps {
             missing.insert(at, step.write.entity());
             self.open.push(Box::pin(async move {
                 let place = (batch.ring, batch.parts[at].keyspace.as_str());
-                (at, router.ask(place, &step, timeouts.step, trace).await)
+                (at, commits.ask(place, &step, timeouts.step, trace).await)
             }));
         }
         self.began = began;
@@ -175,7 +175,7 @@ impl<'a> Ballot<'a> {
             votes.insert(at, vote);
         }
         if !is_refused || timeouts.refused >= timeouts.wait {
-            missing.values().for_each(|entity| router.record_silence(batch.ring, *entity));
+            missing.values().for_each(|entity| commits.record_silence(batch.ring, *entity));
         }
         let unanswered = |entity| Err(Refusal { entity, version: 0, cause: Cause::Unanswered });
         votes.into_values().flatten().chain(missing.into_values().map(unanswered)).collect()
@@ -186,10 +186,10 @@ impl<'a> Ballot<'a> {
     }
 }
 
-impl Router {
+impl Commits {
     /// Returns the index of one participant on each silent shard of a batch.
     pub(super) fn silent_parts(&self, batch: &Batch) -> Vec<usize> {
-        let (pace, mut silent) = (self.transactions.pace.lock(), BTreeMap::new());
+        let (pace, mut silent) = (self.pace.lock(), BTreeMap::new());
         for (at, part) in batch.parts.iter().enumerate().skip(1).filter(|_| pace.has_silent()) {
             if let Some(shard) = self.shard_of_entity(batch.ring, part.write.entity())
                 && pace.is_silent(shard, Instant::now())
@@ -218,7 +218,7 @@ impl Router {
                 Err(fault) => fault,
             };
             let is_final = decision::keeps_reason(&fault) || fault.reason == Reason::Overloaded;
-            if is_final || began.elapsed() >= self.leases(RETRY_LEASES) {
+            if is_final || began.elapsed() >= self.router.leases(RETRY_LEASES) {
                 let refusal = decision::refusal(entity, &fault);
                 if refusal.cause == Cause::Unanswered {
                     self.record_silence(ring, entity);
@@ -230,20 +230,20 @@ impl Router {
         // An answer from the leader's memory says nothing about its log.
         let has_entry = !matches!(step.action, Action::Reserve { .. } | Action::Release);
         if let Some(shard) = self.shard_of_entity(ring, entity).filter(|_| has_entry) {
-            self.transactions.pace.lock().record_answer(shard, began.elapsed(), Instant::now());
+            self.pace.lock().record_answer(shard, began.elapsed(), Instant::now());
         }
         Ok(outcome)
     }
 
     fn record_silence(&self, ring: RingId, entity: Entity) {
         if let Some(shard) = self.shard_of_entity(ring, entity) {
-            self.transactions.pace.lock().record_silence(shard, Instant::now());
+            self.pace.lock().record_silence(shard, Instant::now());
         }
     }
 
     /// Returns the shard of an entity that takes part in a batch of `ring`.
     pub(super) fn shard_of_entity(&self, ring: RingId, entity: Entity) -> Option<ShardId> {
-        let map = self.parts.map.current()?;
+        let map = self.router.parts.map.current()?;
         Some(rings::of_entity(&map, entity, ring).locate(Position(entity.position)).id)
     }
 }

@@ -12,11 +12,13 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
 use coracle_storage_env::Mutant;
 
+use super::Work;
 use crate::call::context::Origin;
 use crate::call::request_ids::required_id;
-use crate::route::shard_request::{
-    ShardOp, ShardRequest, at_entity, open_keyspace, operation_of, recreated_keyspace,
-};
+use crate::route::keyspaces::open_keyspace;
+use crate::route::keyspaces::recreated_keyspace;
+use crate::route::place::Place;
+use crate::write::operations::operation_of;
 
 /// A validated batch.
 pub(crate) struct Batch {
@@ -77,7 +79,7 @@ pub(crate) fn resolve(
     map: &ShardMap,
     request: &v1::CommitRequest,
     origin: Origin,
-) -> Result<ShardRequest, Fault> {
+) -> Result<(Place, Work), Fault> {
     limits::check_commit(&request.items)?;
     if request.one_shard {
         check_one_shard(&request.items)?;
@@ -106,7 +108,7 @@ pub(crate) fn resolve(
     }
     let ring = first.expect("a checked batch has an item").ring;
     let batch = Batch::new(parts, ring, request.one_shard);
-    Ok(at_entity(map.ring(ring), batch.home().entity(), request.route, ShardOp::Commit(batch)))
+    Ok((Place::of_entity(map.ring(ring), batch.home().entity(), request.route), Work::Batch(batch)))
 }
 
 /// Refuses a batch over two rings. Its home would store values of the other ring, and a cut link

@@ -31,6 +31,7 @@ use coracle_storage_env::failpoint::Failpoint;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::Commits;
 use super::ballot::{Ballot, Locked};
 use super::batch::Batch;
 use super::home::confirm_leadership;
@@ -39,7 +40,6 @@ use super::round::Lane;
 use super::{OVERLOADED_LEASES, RETRY_PAUSE, batch_name, decision, one_entry};
 use crate::call::context::RequestContext;
 use crate::call::error::{self, ServeError};
-use crate::route::Router;
 
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;
@@ -54,7 +54,7 @@ enum Attempt {
     Busy(BTreeSet<Entity>),
 }
 
-impl Router {
+impl Commits {
     /// Serves a batch on the leader of its home. `epoch` is that of the caller's route, or 0.
     pub(crate) async fn serve_commit(
         &self,
@@ -64,7 +64,8 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let (batch, deadline) = (Arc::new(batch), ctx.deadline);
-        let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
+        let to_fault =
+            |error: ServeError| self.router.to_api_error(map, group.shard(), group, error);
         // A home that can decide nothing must lock nothing.
         let confirmed = confirm_leadership(group, batch.home().entity(), epoch, deadline).await;
         let action = one_entry::plan(&confirmed.map_err(to_fault)?, &batch);
@@ -83,7 +84,7 @@ impl Router {
                 self.check_map_is_current(map, group, &batch)?;
                 self.admit_part(map, group, batch.home(), deadline).await?;
                 let shard = group.shard();
-                let own = self.parts.host.group(shard);
+                let own = self.router.parts.host.group(shard);
                 let own = own.ok_or_else(|| error::not_leader(Some(map), shard, None))?;
                 let mut pending = self.join_coordinator(own, batch.clone(), ctx.trace);
                 // After a timeout or a shutdown there is no reply.
@@ -92,7 +93,7 @@ impl Router {
                 reply.ok_or_else(|| error::outcome_unknown("the batch is not decided yet"))??
             }
         };
-        let served = self.served(group, Position::default(), true);
+        let served = self.router.served(group, Position::default(), true);
         decision::response(&batch, reply, self.busy_items(&batch), served, map)
     }
 
@@ -107,26 +108,26 @@ impl Router {
         let name = batch_name(batch.home().entity(), &batch.home().id);
         let (sender, pending) = watch::channel(None);
         {
-            let mut running = self.transactions.running.lock();
+            let mut running = self.running.lock();
             if let Some(earlier) = running.get(&name) {
                 return earlier.clone();
             }
             running.insert(name, pending.clone());
         }
         let bytes: usize = batch.parts.iter().map(|part| part.write.size() + PART_BYTES).sum();
-        let reserved = self.admission().force_reserve(bytes as u64);
-        self.spawn("coordinator", move |router| async move {
-            let mut ballot = Ballot::new(&router, &batch, trace);
-            let (attempt, committed) = router.coordinate(&group, &batch, &mut ballot, trace).await;
+        let reserved = self.router.admission().force_reserve(bytes as u64);
+        self.spawn("coordinator", move |commits| async move {
+            let mut ballot = Ballot::new(&commits, &batch, trace);
+            let (attempt, committed) = commits.coordinate(&group, &batch, &mut ballot, trace).await;
             let answer = async {
                 let reply = match attempt {
                     Attempt::Replied(reply) => reply,
                     Attempt::Busy(busy) => {
-                        Box::pin(router.join_rounds(&group, &batch, busy, trace)).await
+                        Box::pin(commits.join_rounds(&group, &batch, busy, trace)).await
                     }
                 };
-                router.count_decision(&reply);
-                router.transactions.running.lock().remove(&name);
+                commits.count_decision(&reply);
+                commits.running.lock().remove(&name);
                 sender.send_replace(Some(reply));
             };
             tokio::join!(biased; answer, ballot.finish(committed));
@@ -183,7 +184,7 @@ impl Router {
     ) -> Result<Reply, Fault> {
         let (home, until) = (batch.home(), Instant::now() + self.timeouts(batch.weight).step);
         // An id that the home may refuse as too old would have it refuse the whole round.
-        let is_old = self.now_ms().saturating_sub(home.id.created_ms) >= AGE_MS_MIN;
+        let is_old = self.router.now_ms().saturating_sub(home.id.created_ms) >= AGE_MS_MIN;
         let mut blocked = None;
         let mut is_alone = is_old || batch.weight > ROUND_BYTES_MAX || !batch.checks_few_keys;
         let refusals = loop {
@@ -197,7 +198,7 @@ impl Router {
             let (batch, busy) = (batch.clone(), busy.clone());
             let waiter = Waiter { batch, trace, busy, conflicts: 0, until, sender };
             let alone = is_alone.then(|| batch_name(home.entity(), &home.id));
-            let new_lane = self.transactions.lanes.lock().join(&shard, waiter, alone, blocked);
+            let new_lane = self.lanes.lock().join(&shard, waiter, alone, blocked);
             if let Some(name) = new_lane {
                 let group = group.clone();
                 self.start_round(Lane { name, group, shard, serial_max: 1, has_yielded: false });
@@ -216,9 +217,10 @@ impl Router {
     /// Checks that the replica accepts the entities that a round would write there without a
     /// prepare. Returns its descriptor.
     async fn admit_to_rounds(&self, group: &Group, batch: &Batch) -> Result<Descriptor, Fault> {
-        let (map, deadline) = (self.current_map()?, Instant::now() + self.timeouts(0).wait);
+        let (map, deadline) = (self.router.current_map()?, Instant::now() + self.timeouts(0).wait);
         let shard = confirm_leadership(group, batch.home().entity(), 0, deadline).await;
-        let shard = shard.map_err(|error| self.to_api_error(&map, group.shard(), group, error))?;
+        let shard =
+            shard.map_err(|error| self.router.to_api_error(&map, group.shard(), group, error))?;
         for part in &batch.parts[1..] {
             if batch.is_local(&shard, part.write.entity()) {
                 self.admit_part(&map, group, &part.write, deadline).await?;
@@ -251,7 +253,7 @@ impl Router {
             }
             _ => "undecided",
         };
-        self.parts.metrics.transactions.with([outcome]).inc();
+        self.router.parts.metrics.transactions.with([outcome]).inc();
     }
 
     /// Runs the second phase, and returns the reply to the commit.
@@ -267,7 +269,7 @@ impl Router {
             votes.retain(|vote| !matches!(vote, Err(Refusal { cause: Cause::Unanswered, .. })));
         }
         let has_locks = votes.iter().any(Result::is_ok);
-        let until = Instant::now() + self.leases(OVERLOADED_LEASES);
+        let until = Instant::now() + self.router.leases(OVERLOADED_LEASES);
         let reply = loop {
             let reply = self.commit(group, batch, (votes.clone(), withdraws), trace).await;
             let is_overloaded = matches!(reply, Err(Fault { reason: Reason::Overloaded, .. }));
@@ -290,7 +292,7 @@ impl Router {
         trace: Option<TraceContext>,
     ) -> Result<Reply, Fault> {
         // Before the map is read: see `await_older_requests`.
-        let _tracked = self.writes.begin();
+        let _tracked = self.router.writes.begin();
         votes.extend(self.check_again(group, batch)?.map(Err));
         // Any other refusal, even a false condition, would claim that it was never applied.
         if votes.iter().any(decision::predates_restore) {
@@ -305,7 +307,7 @@ impl Router {
         let action = Action::Commit { votes, others: Vec::new(), withdraws };
         let step = Step { write: batch.home().clone(), action };
         let written = self.propose_commit(group, step, batch.home().size()).await?;
-        self.trace_write(trace, group.shard(), &written);
+        self.router.trace_write(trace, group.shard(), &written);
         Ok(written.reply)
     }
 }

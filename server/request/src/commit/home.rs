@@ -10,15 +10,15 @@ use coracle_raft::group::{Group, Written};
 use coracle_raft::state_machine::ReadView;
 use tokio::time::Instant;
 
+use super::Commits;
 use super::ballot::Locked;
 use super::batch::{Batch, Part, check_open};
 use super::decision;
 use crate::call::context::Origin;
 use crate::call::error::{self, ServeError};
 use crate::call::growth::growth_of;
-use crate::route::Router;
 
-impl Router {
+impl Commits {
     /// Proposes a commit that has `bytes` of operations, and waits as long as `pace` allows.
     pub(super) async fn propose_commit(
         &self,
@@ -26,11 +26,12 @@ impl Router {
         step: Step,
         bytes: usize,
     ) -> Result<Written, Fault> {
-        let (map, deadline) = (self.current_map()?, Instant::now() + self.timeouts(bytes).wait);
+        let (map, deadline) =
+            (self.router.current_map()?, Instant::now() + self.timeouts(bytes).wait);
         group.step(step, deadline).await.map_err(|error| match error {
             // The deadline is this task's, so the caller's may allow another attempt.
             GroupError::Expired => error::no_quorum(Some(&*map), group.shard()),
-            error => self.to_api_error(&map, group.shard(), group, error.into()),
+            error => self.router.to_api_error(&map, group.shard(), group, error.into()),
         })
     }
 
@@ -40,7 +41,7 @@ impl Router {
         let Outcome::Step(StepOutcome::Decided(decision)) = &reply.outcome else { return None };
         if matches!(decision, Err(Refusal { cause: Cause::Late, .. })) {
             // The commit's own wait for an entry counts against the span too.
-            self.transactions.pace.lock().record_time(began.elapsed(), Instant::now());
+            self.pace.lock().record_time(began.elapsed(), Instant::now());
         }
         let participants = decision.iter().flat_map(|done| &done.participants);
         Some(participants.map(|it| (it.entity, it.version)).collect())
@@ -52,7 +53,7 @@ impl Router {
         group: &Group,
         batch: &Batch,
     ) -> Result<Option<Refusal>, Fault> {
-        let map = self.current_map()?;
+        let map = self.router.current_map()?;
         self.check_map_is_current(&map, group, batch)?;
         Ok(self.check_still_open(&map, group, batch).err())
     }
@@ -72,7 +73,7 @@ impl Router {
             return Ok(());
         }
         let stale = ServeError::StaleRoute(group.descriptor());
-        Err(self.to_api_error(map, group.shard(), group, stale))
+        Err(self.router.to_api_error(map, group.shard(), group, stale))
     }
 
     /// Checks all keyspaces again. The commit version is that of the participants' writes too, and
@@ -88,7 +89,8 @@ impl Router {
                 .map_err(|fault| decision::refusal(write.entity(), &fault))?;
         }
         let home = batch.home();
-        self.check_writable(map, group, KeyspaceId(home.keyspace), growth_of(map, home))
+        self.router
+            .check_writable(map, group, KeyspaceId(home.keyspace), growth_of(map, home))
             .map_err(|fault| decision::refusal(home.entity(), &fault))
     }
 }

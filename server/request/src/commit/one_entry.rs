@@ -13,10 +13,10 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Action, Step, StepOutcome};
 use coracle_raft::group::Group;
 
+use super::Commits;
 use super::batch::Batch;
 use super::decision;
 use crate::call::context::RequestContext;
-use crate::route::Router;
 
 /// Returns the commit that decides a batch by itself on its home's shard, or `None` if the batch
 /// needs a coordinator.
@@ -41,7 +41,7 @@ pub(super) fn plan(descriptor: &Descriptor, batch: &Batch) -> Option<Action> {
     }
 }
 
-impl Router {
+impl Commits {
     /// Proposes the commit that [`plan`] has returned, and waits for its reply.
     pub(super) async fn commit_in_one_entry(
         &self,
@@ -59,12 +59,12 @@ impl Router {
         }
         let written = group.step(Step { write: batch.home().clone(), action }, ctx.deadline).await;
         let written =
-            written.map_err(|it| self.to_api_error(map, group.shard(), group, it.into()))?;
-        self.trace_write(ctx.trace, group.shard(), &written);
+            written.map_err(|it| self.router.to_api_error(map, group.shard(), group, it.into()))?;
+        self.router.trace_write(ctx.trace, group.shard(), &written);
         if let Outcome::Step(StepOutcome::Decided(decided)) = &written.reply.outcome
             && !written.reply.duplicate
         {
-            self.parts.metrics.transactions.with([decision::label(decided)]).inc();
+            self.router.parts.metrics.transactions.with([decision::label(decided)]).inc();
         }
         Ok(written.reply)
     }

@@ -24,8 +24,8 @@ use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::Commits;
 use super::{BatchName, batch_name};
-use crate::route::Router;
 use crate::route::rings;
 
 /// Age in leases from which a lock past its deadline is a problem. With the usual span, recovery
@@ -42,7 +42,7 @@ pub(super) enum Chore {
     Round(ShardId, BatchName),
 }
 
-impl Router {
+impl Commits {
     /// Starts a task for each record and overdue lock of `groups`, which this node leads, unless it
     /// has one. Call it several times a lease.
     pub(crate) fn tend_locks(&self, groups: &[Arc<Group>]) {
@@ -50,7 +50,8 @@ impl Router {
         for group in groups {
             let Some(locks) = locks_to_tend(group) else { continue };
             locks.records().for_each(|record| self.tend_record(group, record));
-            let (now_ms, lease_ms) = (self.now_ms(), self.leases(1).as_millis() as u64);
+            let (now_ms, lease_ms) =
+                (self.router.now_ms(), self.router.leases(1).as_millis() as u64);
             for lock in locks.iter() {
                 provisional_writes += i64::from(lock.is_write());
                 if Mutant::LeavesLocks.enabled() {
@@ -65,11 +66,11 @@ impl Router {
                 }
             }
         }
-        self.parts.metrics.provisional_writes.set(provisional_writes);
+        self.router.parts.metrics.provisional_writes.set(provisional_writes);
     }
 
     pub(super) fn tend_record(&self, group: &Arc<Group>, record: &Arc<TransactionRecord>) {
-        if !self.transactions.tended.lock().insert(chore_of(record)) {
+        if !self.tended.lock().insert(chore_of(record)) {
             return;
         }
         let shard = match record.participants[..] {
@@ -80,25 +81,25 @@ impl Router {
         };
         let Some(shard) = shard else { return self.resolve_alone(group, record.clone()) };
         let shards = [group.shard(), shard];
-        if self.transactions.records.join(shards, record.clone()) {
+        if self.records.join(shards, record.clone()) {
             let group = group.clone();
-            self.spawn("resolve", move |router| async move {
+            self.spawn("resolve", move |commits| async move {
                 tokio::task::yield_now().await;
-                let records = router.transactions.records.take(shards);
-                router.resolve_together(&group, shard, records).await;
+                let records = commits.records.take(shards);
+                commits.resolve_together(&group, shard, records).await;
             });
         }
     }
 
     fn resolve_alone(&self, group: &Arc<Group>, record: Arc<TransactionRecord>) {
         let group = group.clone();
-        self.spawn("resolve", move |router| async move {
-            router.resolve_record(&group, &record).await;
-            router.transactions.tended.lock().remove(&chore_of(&record));
+        self.spawn("resolve", move |commits| async move {
+            commits.resolve_record(&group, &record).await;
+            commits.tended.lock().remove(&chore_of(&record));
         });
     }
 
-    /// Like [`Router::resolve_record`], for records that each have one participant, on `shard`.
+    /// Like [`Commits::resolve_record`], for records that each have one participant, on `shard`.
     async fn resolve_together(
         &self,
         group: &Arc<Group>,
@@ -114,7 +115,7 @@ impl Router {
         self.failpoint(Failpoint::BatchResolved, group).await;
         let forgets = records.iter().map(|it| Step::at(it.home, it.id, Action::Forget)).collect();
         self.advance_records(group, &mut records, group.shard(), forgets).await;
-        let mut tended = self.transactions.tended.lock();
+        let mut tended = self.tended.lock();
         for record in &records {
             tended.remove(&chore_of(record));
         }
@@ -143,11 +144,11 @@ impl Router {
 
     fn tend_lock(&self, group: &Arc<Group>, lock: &Arc<Lock>) {
         let chore = Chore::Lock(lock.entity, lock.version);
-        if self.transactions.tended.lock().insert(chore) {
+        if self.tended.lock().insert(chore) {
             let (group, lock) = (group.clone(), lock.clone());
-            self.spawn("recover a lock", move |router| async move {
-                router.recover_lock(&group, &lock).await;
-                router.transactions.tended.lock().remove(&chore);
+            self.spawn("recover a lock", move |commits| async move {
+                commits.recover_lock(&group, &lock).await;
+                commits.tended.lock().remove(&chore);
             });
         }
     }
@@ -157,19 +158,20 @@ impl Router {
         let Some(ring) = rings::of_group(group) else { return };
         let name = batch_name(recall.write.entity(), &recall.write.id);
         let (chore, group) = (Chore::Round(group.shard(), name), group.clone());
-        if !self.transactions.tended.lock().insert(chore) {
+        if !self.tended.lock().insert(chore) {
             return;
         }
-        self.spawn("recall a round", move |router| async move {
-            if let Ok(StepOutcome::Found(record)) = router.send_cleanup(&recall, ring, None).await {
-                let (router, mut sent) = (&router, Vec::new());
+        self.spawn("recall a round", move |commits| async move {
+            if let Ok(StepOutcome::Found(record)) = commits.send_cleanup(&recall, ring, None).await
+            {
+                let (commits, mut sent) = (&commits, Vec::new());
                 for lock in group.locks().iter().filter(|it| batch_name(it.home, &it.id) == name) {
                     let ending = lock.ending(record.as_ref());
-                    sent.push(async move { drop(router.send_cleanup(&ending, ring, None).await) });
+                    sent.push(async move { drop(commits.send_cleanup(&ending, ring, None).await) });
                 }
                 join_all(sent).await;
             }
-            router.transactions.tended.lock().remove(&chore);
+            commits.tended.lock().remove(&chore);
         });
     }
 
@@ -220,24 +222,25 @@ impl Router {
                 Ok(outcome) => return Some(outcome),
                 Err(fault) => tracing::debug!(shard = group.shard().0, %fault, "a step has failed"),
             }
-            sleep(self.leases(1) / 4).await;
+            sleep(self.router.leases(1) / 4).await;
         }
         None
     }
 
     /// Counts the locked entities of the shards that this node leads.
     pub fn locked_entities(&self) -> u64 {
-        let tables = self.parts.host.groups().into_iter().filter_map(|it| locks_to_tend(&it));
+        let tables =
+            self.router.parts.host.groups().into_iter().filter_map(|it| locks_to_tend(&it));
         let count = |locks: Locks| locks.iter().map(|it| it.entity).collect::<BTreeSet<_>>().len();
         tables.map(count).sum::<usize>() as u64
     }
 
     /// Returns the warning `keys_locked`, if shards that this node leads have old locks.
     pub fn locks_warning(&self) -> Option<v1::NodeProblem> {
-        let (map, now_ms) = (self.parts.map.current()?, self.now_ms());
-        let age_max_ms = self.leases(OLD_LOCK_LEASES).as_millis() as u64;
+        let (map, now_ms) = (self.router.parts.map.current()?, self.router.now_ms());
+        let age_max_ms = self.router.leases(OLD_LOCK_LEASES).as_millis() as u64;
         let (mut shards, mut homes, mut oldest_ms) = (BTreeSet::new(), BTreeSet::new(), 0);
-        for group in self.parts.host.groups() {
+        for group in self.router.parts.host.groups() {
             let Some(locks) = locks_to_tend(&group) else { continue };
             let Some(ring) = rings::of_group(&group) else { continue };
             for lock in locks.iter() {

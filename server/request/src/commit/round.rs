@@ -27,12 +27,12 @@ use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
 
+use super::Commits;
 use super::ballot::{Ballot, Locked};
 use super::batch::{Batch, Part};
 use super::lanes::{Claims, Demand, Exit, LaneName, Waiter};
 use super::{OVERLOADED_LEASES, RETRY_PAUSE, batch_name};
 use crate::call::request_ids::required_id;
-use crate::route::Router;
 
 /// The entries for which the oldest round waits at an entity: a rival's three, and a plain write.
 const TURN_ENTRIES: u32 = 4;
@@ -53,7 +53,7 @@ pub(super) struct Lane {
 }
 
 struct Round<'a> {
-    router: &'a Router,
+    commits: &'a Commits,
     lane: &'a Lane,
     id: RequestId,
     /// The reservations that no lock has used up.
@@ -66,23 +66,23 @@ struct Round<'a> {
     postponed: Vec<Waiter>,
 }
 
-impl Router {
+impl Commits {
     /// Starts a lane's next round, which starts the one after it.
     pub(super) fn start_round(&self, lane: Lane) {
-        self.spawn("round", move |router| -> BoxFuture<'static, ()> {
-            Box::pin(async move { router.run_round(lane).await })
+        self.spawn("round", move |commits| -> BoxFuture<'static, ()> {
+            Box::pin(async move { commits.run_round(lane).await })
         });
     }
 
     async fn run_round(&self, lane: Lane) {
         self.dismiss_waiters(&lane, lane.name.entity);
-        let lanes = &self.transactions.lanes;
+        let lanes = &self.lanes;
         let Some((claims, created_ms)) = lanes.lock().plan(lane.name, &lane.shard) else { return };
-        let issued = self.parts.ids.issue(lane.group.shard());
+        let issued = self.router.parts.ids.issue(lane.group.shard());
         let id = RequestId { created_ms, ..required_id(Some(&issued.id)).expect("it has an id") };
         let (reserved, postponed) = Default::default();
         let mut round = Round {
-            router: self,
+            commits: self,
             lane: &lane,
             id,
             reserved,
@@ -101,12 +101,12 @@ impl Router {
         let merged = round.merge(&members);
         let (home, mut ballot) = (merged.home().entity(), Ballot::new(self, &merged, trace));
         let name = batch_name(home, &round.id);
-        self.transactions.rounds.lock().insert(name);
+        self.rounds.lock().insert(name);
         let votes = ballot.prepare().await;
         let began = ballot.began;
         let ready = round.sort_by_votes(members, votes, &ballot);
         let committed = ballot.meanwhile(round.commit(home, ready, began)).await;
-        self.transactions.rounds.lock().remove(&name);
+        self.rounds.lock().remove(&name);
         drop(issued);
         if let Some(record) = lane.group.locks().record(home, &round.id) {
             self.tend_record(&lane.group, record);
@@ -131,7 +131,7 @@ impl Router {
         let leaves = |waiter: &Waiter| {
             has_changed || waiter.until <= now || !self.silent_parts(&waiter.batch).is_empty()
         };
-        let dismissed = self.transactions.lanes.lock().take_if(*name, leaves);
+        let dismissed = self.lanes.lock().take_if(*name, leaves);
         for waiter in dismissed {
             match waiter.until <= now {
                 true => waiter.give_up(awaited, Cause::Locked),
@@ -159,17 +159,12 @@ impl Round<'_> {
             }
         }
         let Lane { name, shard, serial_max, .. } = self.lane;
-        self.router.transactions.lanes.lock().take_members(
-            *name,
-            shard,
-            &self.reserved,
-            *serial_max,
-        )
+        self.commits.lanes.lock().take_members(*name, shard, &self.reserved, *serial_max)
     }
 
     /// Returns true once the round has the entity, or false once the batches that need it have left.
     async fn reserve(&mut self, entity: Entity, claim: Claim) -> bool {
-        let (lanes, name) = (&self.router.transactions.lanes, self.lane.name);
+        let (lanes, name) = (&self.commits.lanes, self.lane.name);
         let (mut is_in_line, mut has_old_lock, began) = (false, false, Instant::now());
         let cause = loop {
             let (is_needed, is_needed_by_all) = lanes.lock().needs(name, entity);
@@ -185,16 +180,17 @@ impl Round<'_> {
                 Ok(StepOutcome::Reserved(reserved)) => reserved,
                 other => break Some(other.err().unwrap_or(Cause::Unanswered)),
             };
-            self.router.busy_entities().note(entity, Demand::Locks);
+            self.commits.busy_entities().note(entity, Demand::Locks);
             // On slow shards, every turn takes long.
-            let slowest = self.router.transactions.pace.lock().slowest(Instant::now());
+            let slowest = self.commits.pace.lock().slowest(Instant::now());
             let is_stuck = began.elapsed() >= slowest * TURN_ENTRIES;
-            let is_late = is_stuck && began.elapsed() >= self.router.leases(RESERVATION_LEASES);
+            let is_late =
+                is_stuck && began.elapsed() >= self.commits.router.leases(RESERVATION_LEASES);
             match reserved {
                 Reserved::AtOnce | Reserved::AfterWait => return true,
                 // A shard whose log hangs shows no lock.
                 Reserved::NotYet if is_late && !may_wait => break None,
-                Reserved::NotYet => self.router.dismiss_waiters(self.lane, Some(entity)),
+                Reserved::NotYet => self.commits.dismiss_waiters(self.lane, Some(entity)),
                 Reserved::Refused if may_wait && !is_patient => has_old_lock = true,
                 Reserved::Refused => break is_patient.then_some(Cause::Locked),
             }
@@ -225,9 +221,9 @@ impl Round<'_> {
         let (Some(renewed), now) = (self.renewed, Instant::now()) else { return };
         if self.reserved.is_empty() {
             self.renewed = Some(now);
-        } else if now >= renewed + self.router.leases(RESERVATION_LEASES) {
+        } else if now >= renewed + self.commits.router.leases(RESERVATION_LEASES) {
             self.renewed = None;
-        } else if now >= renewed + self.router.leases(1) / 2 {
+        } else if now >= renewed + self.commits.router.leases(1) / 2 {
             let mut asked = Vec::new();
             for (&entity, &claim) in &self.reserved {
                 asked.push(self.ask(entity, Action::Reserve { claim, is_patient: false }));
@@ -239,9 +235,9 @@ impl Round<'_> {
     }
 
     async fn ask(&self, entity: Entity, action: Action) -> Result<StepOutcome, Cause> {
-        let (step, timeout) = (Step::at(entity, self.id, action), self.router.timeouts(0).span);
+        let (step, timeout) = (Step::at(entity, self.id, action), self.commits.timeouts(0).span);
         let place = (RingId(self.lane.shard.ring), "");
-        self.router.ask(place, &step, timeout, None).await.map_err(|refusal| refusal.cause)
+        self.commits.ask(place, &step, timeout, None).await.map_err(|refusal| refusal.cause)
     }
 
     /// Ends the reservations that are left. One that this misses expires.
@@ -275,7 +271,7 @@ impl Round<'_> {
                 }
             }
         }
-        let mut busy = self.router.busy_entities();
+        let mut busy = self.commits.busy_entities();
         for (entity, _) in writers.into_iter().filter(|(_, writers)| *writers > 1) {
             let is_locked = participants.contains_key(&entity);
             busy.note(entity, if is_locked { Demand::Locks } else { Demand::Commits });
@@ -324,7 +320,7 @@ impl Round<'_> {
 
     fn send_away(&mut self, mut waiter: Waiter, mut refusals: Vec<Refusal>) {
         for Refusal { entity, .. } in refusals.extract_if(.., |it| it.cause == Cause::Locked) {
-            self.router.busy_entities().note(entity, Demand::Locks);
+            self.commits.busy_entities().note(entity, Demand::Locks);
             waiter.busy.insert(entity);
         }
         // Apply reports an overload if the members' provisional writes are too large together.
@@ -351,13 +347,13 @@ impl Round<'_> {
         ready: Vec<(Waiter, Member)>,
         began: Instant,
     ) -> Option<Locked> {
-        let (router, group) = (self.router, &self.lane.group);
-        router.failpoint(Failpoint::BatchPrepared, group).await;
+        let (commits, group) = (self.commits, &self.lane.group);
+        commits.failpoint(Failpoint::BatchPrepared, group).await;
         // Before the map is read: see `await_older_requests`.
-        let tracked = router.writes.begin();
+        let tracked = commits.router.writes.begin();
         let (mut waiters, mut members) = (Vec::new(), Vec::new());
         for (waiter, member) in ready {
-            match router.check_again(group, &waiter.batch) {
+            match commits.check_again(group, &waiter.batch) {
                 Err(fault) => waiter.leave(Exit::Replied(Err(fault))),
                 Ok(Some(refusal)) => waiter.leave(Exit::Refused(vec![refusal])),
                 Ok(None) => {
@@ -371,18 +367,20 @@ impl Round<'_> {
         }
         let bytes = waiters.iter().map(|waiter| waiter.batch.weight).sum();
         let step = Step::at(home, self.id, Action::CommitRound { members });
-        let until = Instant::now() + router.leases(OVERLOADED_LEASES);
+        let until = Instant::now() + commits.router.leases(OVERLOADED_LEASES);
         let written = loop {
-            match router.propose_commit(group, step.clone(), bytes).await {
+            match commits.propose_commit(group, step.clone(), bytes).await {
                 Err(Fault { reason: Reason::Overloaded, .. }) if Instant::now() < until => {}
                 written => break written,
             }
             sleep(RETRY_PAUSE).await;
         };
         drop(tracked);
-        router.failpoint(Failpoint::BatchDecided, group).await;
+        commits.failpoint(Failpoint::BatchDecided, group).await;
         if let Ok(written) = &written {
-            waiters.iter().for_each(|it| router.trace_write(it.trace, group.shard(), written));
+            waiters
+                .iter()
+                .for_each(|it| commits.router.trace_write(it.trace, group.shard(), written));
         }
         match written.map(|written| written.reply) {
             Ok(Reply { outcome: Outcome::Round(replies), .. }) => {
@@ -398,7 +396,7 @@ impl Round<'_> {
     /// Returns the locks that have committed and may still exist, if the home answers.
     async fn recall(&self, home: Entity) -> Option<Locked> {
         let recall = Step::at(home, self.id, Action::Recall);
-        match self.router.send_cleanup(&recall, RingId(self.lane.shard.ring), None).await {
+        match self.commits.send_cleanup(&recall, RingId(self.lane.shard.ring), None).await {
             Ok(StepOutcome::Found(record)) => Some(record.map_or(Vec::new(), |it| it.participants)),
             _ => None,
         }
@@ -406,7 +404,7 @@ impl Round<'_> {
 
     /// Passes on each member's reply, and returns the locks that they list.
     fn answer(&mut self, waiters: Vec<Waiter>, replies: Vec<Reply>, began: Instant) -> Locked {
-        let (metrics, mut committed) = (&self.router.parts.metrics, Vec::new());
+        let (metrics, mut committed) = (&self.commits.router.parts.metrics, Vec::new());
         metrics.transaction_rounds.inc();
         for (mut waiter, reply) in waiters.into_iter().zip(replies) {
             match reply.outcome {
@@ -421,7 +419,7 @@ impl Round<'_> {
                 }
                 _ => {
                     metrics.transaction_round_members.inc();
-                    committed.extend(self.router.locks_of(&reply, began).into_iter().flatten());
+                    committed.extend(self.commits.locks_of(&reply, began).into_iter().flatten());
                     waiter.leave(Exit::Replied(Ok(reply)));
                 }
             }

@@ -21,6 +21,8 @@ use coracle_raft::types::Position;
 use coracle_storage_env::failpoint::Failpoint;
 use tokio::time::{Instant, sleep_until};
 
+use super::Commits;
+use super::Work;
 use super::batch::check_open;
 use super::batch_name;
 use super::step_list::fits_list;
@@ -29,9 +31,8 @@ use crate::call::error::{ServeError, mismatched};
 use crate::call::growth::growth_of;
 use crate::call::response::rejection;
 use crate::delete_range::step::check_ranges;
-use crate::route::Router;
+use crate::route::place::Place;
 use crate::route::rings;
-use crate::route::shard_request::{ShardOp, ShardRequest, at_entity};
 
 /// Period at whose end records are deleted, so that many share one log entry. Nobody waits for
 /// that. A shard would have to commit 500,000 batches a second to reach its limit of records.
@@ -49,7 +50,7 @@ pub(crate) fn resolve(
     map: &ShardMap,
     request: &v1::StepRequest,
     origin: Origin,
-) -> Result<ShardRequest, Fault> {
+) -> Result<(Place, Work), Fault> {
     if origin == Origin::Client {
         return Err(Fault::new(Reason::NotAllowed, "only nodes send steps: call Commit"));
     }
@@ -57,7 +58,7 @@ pub(crate) fn resolve(
     let step = step.map_err(|error| Fault::invalid("step", error.to_string()))?;
     check(map, &step, &request.keyspace, origin)?;
     let ring = rings::of_entity(map, step.write.entity(), RingId(request.ring));
-    Ok(at_entity(ring, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
+    Ok((Place::of_entity(ring, step.write.entity(), request.route), Work::Step(Box::new(step))))
 }
 
 /// Validates a step from a node. Only a prepare needs an open keyspace: the other steps end locks,
@@ -92,7 +93,7 @@ pub(crate) fn forwarded(ctx: RequestContext, timeout_ms: u64) -> RequestContext 
     }
 }
 
-impl Router {
+impl Commits {
     /// Has a step applied that helps a lock or a record to end.
     pub(super) async fn send_cleanup(
         &self,
@@ -124,22 +125,10 @@ impl Router {
             Operation::Step(v1::StepRequest { step, keyspace, route: None, ring: ring.0 });
         let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
         let ctx = RequestContext { trace, deadline, ..ctx };
-        match Box::pin(self.execute(operation, &ctx)).await? {
+        match Box::pin(self.router.execute(self, operation, &ctx)).await? {
             Answer::Step(answer) => StepOutcome::decode(answer.outcome).map_err(|_| mismatched()),
             _ => Err(mismatched()),
         }
-    }
-
-    /// Serves a step that has passed through the router.
-    pub(crate) async fn serve_step(
-        &self,
-        map: &ShardMap,
-        group: &Group,
-        step: Step,
-        ctx: &RequestContext,
-    ) -> Result<Answer, Fault> {
-        let outcome = self.propose_step(map, group, step, ctx).await?;
-        Ok(Answer::Step(v1::StepResponse { outcome: outcome.encode() }))
     }
 
     /// Proposes a step to a local replica.
@@ -155,13 +144,13 @@ impl Router {
             self.admit_part(map, group, &step.write, deadline).await?;
         }
         let name = batch_name(step.write.entity(), &step.write.id);
-        if step.action == Action::Recall && self.transactions.rounds.lock().contains(&name) {
+        if step.action == Action::Recall && self.rounds.lock().contains(&name) {
             return Err(Fault::new(Reason::KeyLocked, "the round is still running"));
         }
         if step.action == Action::Forget {
             let is_quiet = group.locks().records().len() <= QUIET_RECORDS_MAX;
             let period_ms = if is_quiet { QUIET_FORGET_PERIOD_MS } else { FORGET_PERIOD_MS };
-            let started = self.transactions.started;
+            let started = self.started;
             let periods = started.elapsed().as_millis() as u64 / period_ms + 1;
             sleep_until(started + Duration::from_millis(periods * period_ms)).await;
         }
@@ -172,16 +161,17 @@ impl Router {
         };
         let written = group.step(step, deadline).await;
         if let Ok(written) = &written {
-            self.trace_write(ctx.trace, group.shard(), written);
+            self.router.trace_write(ctx.trace, group.shard(), written);
         }
-        let written = written.map_err(|it| self.to_api_error(map, group.shard(), group, it.into()));
+        let written =
+            written.map_err(|it| self.router.to_api_error(map, group.shard(), group, it.into()));
         let outcome = match written?.reply.outcome {
             Outcome::Step(outcome) => outcome,
             rejected => {
                 return Err(rejection(
                     rejected,
                     map,
-                    self.served(group, Position::default(), true),
+                    self.router.served(group, Position::default(), true),
                 ));
             }
         };
@@ -200,13 +190,13 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), Fault> {
         let (shard, keyspace) = (group.shard(), KeyspaceId(write.keyspace));
-        self.check_writable(map, group, keyspace, growth_of(map, write))?;
+        self.router.check_writable(map, group, keyspace, growth_of(map, write))?;
         let checked = check_ranges(group, write, deadline).await;
         checked.map_err(|error: ServeError| {
-            self.name_holders(self.to_api_error(map, shard, group, error), keyspace)
+            self.router.explain(self.router.to_api_error(map, shard, group, error), keyspace)
         })?;
-        self.sample_writes(shard, keyspace, std::slice::from_ref(write), Instant::now());
-        self.parts.loads.count(shard, 0, write.operations.len() as u64);
+        self.router.sample_writes(shard, keyspace, std::slice::from_ref(write), Instant::now());
+        self.router.parts.loads.count(shard, 0, write.operations.len() as u64);
         Ok(())
     }
 }

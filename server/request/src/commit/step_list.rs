@@ -4,7 +4,7 @@
 //! The first step opens a list and starts a task. That task yields, so that the rest of a burst
 //! joins, and then sends the list. Later steps open the next list, and never wait for this one.
 //!
-//! Like a batch of puts, a list is only a first attempt. A step that it leaves without a result is
+//! Like a run of writes, a list is only a first attempt. A step that it leaves without a result is
 //! sent alone, which follows elections and splits and reports any error. That is safe, because
 //! every step may be repeated. A list ends at the earliest deadline of its steps, and the leader
 //! leaves out those that would make the others wait.
@@ -24,11 +24,11 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::Commits;
 use super::step;
 use crate::call::context::{Origin, RequestContext};
 use crate::call::error::mismatched;
-use crate::feed::peers::decode_error;
-use crate::route::Router;
+use crate::call::response::decode_error;
 use crate::route::rings;
 use crate::route::target::{AttemptHistory, RouteTarget, choose_target};
 
@@ -92,7 +92,7 @@ pub(crate) fn is_steps_request(body: &[u8]) -> bool {
     matches!(body, [0xf2, 0x06, ..])
 }
 
-impl Router {
+impl Commits {
     /// Sends a step in the next list for its shard.
     pub(super) async fn send_in_list(
         &self,
@@ -102,13 +102,13 @@ impl Router {
     ) -> Listed {
         let shard = self.shard_of_entity(ring, step.0.write.entity())?;
         let (sender, receiver) = oneshot::channel();
-        if self.transactions.steps.join(shard, (step, (deadline, sender))) {
-            self.spawn("steps", move |router| async move {
+        if self.steps.join(shard, (step, (deadline, sender))) {
+            self.spawn("steps", move |commits| async move {
                 tokio::task::yield_now().await;
                 let (steps, callers): (Vec<_>, Vec<_>) =
-                    router.transactions.steps.take(shard).into_iter().unzip();
+                    commits.steps.take(shard).into_iter().unzip();
                 let Some(deadline) = callers.iter().map(|caller| caller.0).min() else { return };
-                let results = router.send_list(shard, steps, deadline).await;
+                let results = commits.send_list(shard, steps, deadline).await;
                 for ((_, sender), result) in callers.into_iter().zip(results) {
                     // The node may be shutting down.
                     let _ = sender.send(result);
@@ -139,9 +139,9 @@ impl Router {
     }
 
     fn target_of_list(&self, shard: ShardId) -> Option<RouteTarget> {
-        let (map, history) = (self.parts.map.current()?, AttemptHistory::default());
-        let status = self.parts.host.group(shard).map(|group| group.brief_status());
-        Some(choose_target(map.shard(shard)?, self.node(), status.as_ref(), &history, 0))
+        let (map, history) = (self.router.parts.map.current()?, AttemptHistory::default());
+        let status = self.router.parts.host.group(shard).map(|group| group.brief_status());
+        Some(choose_target(map.shard(shard)?, self.router.node(), status.as_ref(), &history, 0))
     }
 
     async fn forward_list(
@@ -152,7 +152,7 @@ impl Router {
         deadline: Instant,
     ) -> Option<Vec<Listed>> {
         let timeout = deadline.checked_duration_since(Instant::now())?;
-        self.parts.metrics.forwarded_requests.inc_by(steps.len() as u64);
+        self.router.parts.metrics.forwarded_requests.inc_by(steps.len() as u64);
         let encode =
             |(step, keyspace): NamedStep| peer::ListedStep { step: step.encode(), keyspace };
         let request = peer::StepsRequest {
@@ -160,12 +160,12 @@ impl Router {
             shard: shard.0,
             timeout_ms: (timeout.as_millis() as u64).max(1),
         };
-        let sent = self.parts.forwarder.forward(to, request.encode_to_vec().into(), timeout);
+        let sent = self.router.parts.forwarder.forward(to, request.encode_to_vec().into(), timeout);
         // The transport's own timeout does not end a request whose bytes still move.
         let body = tokio::select! {
             biased;
             response = timeout_at(deadline, sent) => response.ok()?.ok()?,
-            () = self.leader_changed(shard, to) => return None,
+            () = self.router.leader_changed(shard, to) => return None,
         };
         let response = peer::StepsResponse::decode(body).ok()?;
         Some(response.results.into_iter().map(from_wire).collect())
@@ -198,17 +198,17 @@ impl Router {
         ctx: &RequestContext,
     ) -> Option<Vec<Listed>> {
         // Before the map is read: see `await_older_requests`.
-        let (_tracked, began) = (self.writes.begin(), Instant::now());
-        let map = self.parts.map.current()?;
-        let group = self.parts.host.group(shard).filter(|group| group.leads())?;
+        let (_tracked, began) = (self.router.writes.begin(), Instant::now());
+        let map = self.router.parts.map.current()?;
+        let group = self.router.parts.host.group(shard).filter(|group| group.leads())?;
         let (has_others, mut served) = (steps.len() > 1, Vec::with_capacity(steps.len()));
         for step in steps {
             served.push(self.serve_listed(&map, &group, step, has_others, ctx));
         }
         let results = join_all(served).await;
-        let mut trace = self.new_trace(None);
+        let mut trace = self.router.new_trace(None);
         trace.shard = Some(shard);
-        self.log_if_slow("step", began, None, 0, ctx, &trace);
+        self.router.log_if_slow("step", began, None, 0, ctx, &trace);
         Some(results)
     }
 
@@ -231,7 +231,7 @@ impl Router {
         }
         // A local prepare belongs to an admitted batch. For the others, see `step::is_cleanup`.
         let needs_permit = ctx.origin == Origin::Peer && !step.action.is_cleanup();
-        let permit = needs_permit.then(|| self.admission().admit(step.write.size() as u64));
+        let permit = needs_permit.then(|| self.router.admission().admit(step.write.size() as u64));
         let result = match permit.transpose() {
             Ok(_permit) => self.propose_step(map, group, step, ctx).await,
             Err(fault) => Err(fault),
@@ -244,7 +244,7 @@ impl Router {
 
     /// Returns whether a step must wait for this node's clock.
     fn would_wait(&self, group: &Group, Step { action, .. }: &Step) -> bool {
-        let allowed = HybridTime::at_ms(self.now_ms()).0 + HybridTime::BOUND;
+        let allowed = HybridTime::at_ms(self.router.now_ms()).0 + HybridTime::BOUND;
         !matches!(action, Action::Prepare { .. })
             && action.above() > allowed
             && action.above() > group.clock()

@@ -1,5 +1,5 @@
 //! Prepares one delete-range step on one shard: bounds the work of its log entry and computes the
-//! remainder. `super` sequences the steps.
+//! remainder. `DeleteRange` sequences the steps.
 //!
 //! Apply may count only live keys, since only those are the same on all replicas. To bound the rest
 //! of its work, the leader first scans its own state and sets the step's end key. That scan need

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::walk::visit;
 use crate::call::context::RequestContext;
 use crate::route::Router;
+use crate::write::Writes;
 
 /// Time after which a call reads no further. The next one continues there.
 const SLICE: Duration = Duration::from_secs(1);
@@ -108,7 +109,7 @@ async fn erase_in(
         ControlFlow::Break(())
     })
     .await?;
-    let delete = |it| async move { router.execute(it, &ctx).await };
+    let delete = |it| async move { router.execute(&Writes, it, &ctx).await };
     let deletes = stream::iter(deletes).map(delete).buffer_unordered(DELETES_MAX);
     let answers: Vec<_> = deletes.try_collect().await?;
     let is_applied = |it: &Answer| matches!(it, Answer::Delete(it) if it.applied);

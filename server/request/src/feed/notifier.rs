@@ -25,11 +25,12 @@ use super::checks::ROUND_INTERVAL;
 use super::cursors::{ArcMap, Span};
 use super::pace;
 use super::pages::SelectionId;
-use super::peers::{FeedPeers, decode_error};
+use super::peers::FeedPeers;
 use super::ranges;
 use super::reach::{Reach, is_miss};
 use super::reads::Reads;
 use super::registry::{Asked, Registry};
+use crate::call::response::decode_error;
 
 /// Period of the work that depends on time. A resolved version follows a change after three ticks.
 const TICK: Duration = Duration::from_millis(250);

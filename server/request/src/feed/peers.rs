@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::DEADLINE_MAX;
+use coracle_proto::peer;
 use coracle_proto::peer::feed_request::Kind;
 use coracle_proto::peer::feed_response::Result as Answer;
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry, metadata};
 use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
-use coracle_proto::{peer, v1};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
@@ -21,6 +21,8 @@ use super::attached::AttachedPage;
 use super::leader::{Leader, cursor_of, encode_error};
 use super::poll;
 use crate::call::error::{self, mismatched};
+use crate::call::response::decode_error;
+use crate::holds::Holds;
 use crate::route::target::{AttemptHistory, RouteTarget, choose_target};
 use crate::route::{ForwardError, Router};
 
@@ -40,6 +42,7 @@ pub(super) type ReadSubscriptions = Arc<
 /// A node's access to the change logs of all shards.
 pub struct FeedPeers {
     pub(super) leader: Leader,
+    pub(super) holds: Arc<Holds>,
     /// Set once `retention` runs.
     pub(super) read_subscriptions: Mutex<Option<ReadSubscriptions>>,
     /// Counts failed guesses, so that the voters of a shard without a known leader take turns.
@@ -49,10 +52,11 @@ pub struct FeedPeers {
 impl FeedPeers {
     /// Creates it. Without `starts_logs`, this node starts no change log and refuses watches.
     /// Versions of quiet shards are fixed only while `upkeep::run` runs.
-    pub fn new(router: Arc<Router>, starts_logs: bool) -> Arc<FeedPeers> {
+    pub(crate) fn new(router: Arc<Router>, holds: Arc<Holds>, starts_logs: bool) -> Arc<FeedPeers> {
         let leader = Leader::new(router, starts_logs);
         Arc::new(FeedPeers {
             leader,
+            holds,
             read_subscriptions: Mutex::default(),
             failures: AtomicU32::new(0),
         })
@@ -323,12 +327,6 @@ impl FeedPeers {
             _ => error::no_quorum(self.router().map().current().as_deref(), shard),
         }
     }
-}
-
-/// Decodes the error of a `FeedResponse` or a `PolledShard`.
-pub fn decode_error(error: &Bytes) -> Fault {
-    let decoded = v1::PipelineError::decode(error.clone());
-    decoded.map_or_else(|_| mismatched(), |error| Fault::from_pipeline(&error))
 }
 
 fn page_to_wire(attached: AttachedPage) -> peer::PolledPage {

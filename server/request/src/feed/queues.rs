@@ -36,7 +36,7 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Waiting tasks of a queue that are counted, and likewise dead ones: about 0.1 s of reading. The
 /// rest is skipped.
 const COUNT_MAX: u64 = 100_000;
-/// Queues of one shard that are counted, which bounds the number of series. The rest is skipped.
+/// TaskCounts of one shard that are counted, which bounds the number of series. The rest is skipped.
 const QUEUES_MAX: usize = 1_000;
 /// Tasks from which a queue that drains is worth a scan of its own, which skips the deleted ones.
 const BACKLOG_MIN: u64 = 1_000;
@@ -58,7 +58,7 @@ pub struct QueueStats {
 }
 
 /// A node's figures of queues.
-pub struct Queues {
+pub struct TaskCounts {
     peers: Arc<FeedPeers>,
     shards: Mutex<BTreeMap<ShardId, Counted>>,
 }
@@ -94,15 +94,19 @@ struct Counter {
     keys: u64,
 }
 
-impl Queues {
-    /// Creates it without figures. They change only in [`Queues::round`].
-    pub fn new(peers: Arc<FeedPeers>) -> Arc<Queues> {
-        Arc::new(Queues { peers, shards: Mutex::default() })
+impl TaskCounts {
+    /// Creates it without figures. They change only in [`TaskCounts::round`].
+    pub fn new(peers: Arc<FeedPeers>) -> Arc<TaskCounts> {
+        Arc::new(TaskCounts { peers, shards: Mutex::default() })
     }
 
     /// Creates it, and runs its rounds on `exec` until `stop`.
-    pub fn start(peers: Arc<FeedPeers>, exec: &dyn Exec, stop: CancellationToken) -> Arc<Queues> {
-        let queues = Queues::new(peers);
+    pub fn start(
+        peers: Arc<FeedPeers>,
+        exec: &dyn Exec,
+        stop: CancellationToken,
+    ) -> Arc<TaskCounts> {
+        let queues = TaskCounts::new(peers);
         exec.spawn("queues", Box::pin(queues.clone().run(stop)));
         queues
     }

@@ -11,10 +11,9 @@
 //! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
 //! shards hold them all.
 //!
-//! The holds that watches need (see `holds`) are added to each round's, and raised in between.
-//! Those of continuous backups (see `backups`) are added at a cursor that the controller names.
-//! Those of scans (see `scan_holds`) are added at once, and raised only in a round.
-//! All of them yield by one rule (see `room`).
+//! The other holds (see `crate::holds`) are added here. Those of watches join each round's, and are
+//! raised in between. Those of continuous backups stand at a cursor that the controller names. Those
+//! of scans are added at once, and raised only in a round.
 
 mod rounds;
 mod sharing;
@@ -53,8 +52,8 @@ use crate::holds::room;
 pub use crate::holds::room::FullDisks;
 use crate::holds::scans::{is_for_scans, is_only_for_scans};
 use crate::holds::watches::watchable_history_ms;
+use crate::route::FAN_OUT_MAX;
 use crate::route::rings;
-use crate::scan::fix_version::FAN_OUT_MAX;
 pub use rounds::SubscriptionLag;
 use rounds::{Report, Rounds};
 use stalls::OBSERVED_LAG;
@@ -203,7 +202,7 @@ impl Retention {
                 tokio::select! {
                     biased;
                     () = self.peers.leader.holds.wake.notified() => {}
-                    () = self.peers.router().scans.needs_older.notified() => {}
+                    () = self.peers.holds.scans.needs_older.notified() => {}
                     () = sleep(WATCH_INTERVAL) => {}
                 }
                 self.hold_for_watches().await;
@@ -218,7 +217,7 @@ impl Retention {
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join4(rounds, watches, room, renewal::run(self.peers.router())) => {}
+            _ = join4(rounds, watches, room, renewal::run(self.peers.router(), &self.peers.holds)) => {}
         }
     }
 
@@ -246,7 +245,7 @@ impl Retention {
     /// Updates the holds that watches and scans need on the shards that this node serves, and holds
     /// new keyspaces for backups. It reads no cursors, so it also works while another shard is down.
     pub async fn hold_for_watches(&self) {
-        self.peers.router().scans.expire();
+        self.peers.holds.scans.expire();
         if self.peers.check_enabled().is_err() {
             return;
         }
@@ -326,7 +325,7 @@ impl Retention {
 
     async fn round_on(&self, rounds: &Rounds, occasion: Occasion) -> Result<(), Fault> {
         // Before the cursors are read, so that the round sees every imported subscription.
-        let past_imports = self.peers.router().groups_past_imports(rounds.ring);
+        let past_imports = crate::import::groups_past_imports(self.peers.router(), rounds.ring);
         let result = self.run_round(rounds, occasion).await;
         // Imports keep the history until holds do: those of the cursors, or of all keyspaces.
         let failed_rounds = rounds.report.lock().failed_rounds;
@@ -351,7 +350,7 @@ impl Retention {
         groups.retain(|group| rings::of_group(group) == Some(ring));
         if groups.is_empty() || self.peers.check_enabled().is_err() {
             *rounds.report.lock() = Report::default();
-            router.holders.0.lock().remove(&ring);
+            self.peers.holds.holders.0.lock().remove(&ring);
             return Ok(());
         }
         let records = walk::subscriptions(router.current_map()?.ring(ring)).cloned();
@@ -374,7 +373,7 @@ impl Retention {
         };
         let holds = holds_of(&map, ring, &found.all, found.version);
         let need = self.need_of_backups(ring, &groups, is_for_backup).await;
-        router.holders.0.lock().insert(ring, holders_of(&map, ring, &found.all, &need));
+        self.peers.holds.holders.0.lock().insert(ring, holders_of(&map, ring, &found.all, &need));
         let mut updates = Vec::new();
         for group in &groups {
             let update = self.update(group, holds.clone(), &need, found.version);
@@ -561,9 +560,9 @@ impl Retention {
         };
         let watches = &self.peers.leader.holds;
         if watches.inherits(shard, router.now_ms()) {
-            router.scans.inherit(shard, &held, router.now_ms());
+            self.peers.holds.scans.inherit(shard, &held, router.now_ms());
         }
-        let mut holds = router.scans.add_to(holds, shard, router.now_ms());
+        let mut holds = self.peers.holds.scans.add_to(holds, shard, router.now_ms());
         holds.retain(|hold| {
             !is_for_scans(hold) || group.settings_revision(hold.keyspace) != REVISION_DELETED
         });

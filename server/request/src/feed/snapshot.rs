@@ -23,7 +23,8 @@ use super::cursors::Span;
 use super::peers::FeedPeers;
 use crate::call::context::RequestContext;
 use crate::call::error;
-use crate::scan::fix_version::{FAN_OUT_MAX, fix, fix_everywhere, retry_stale_routes};
+use crate::route::FAN_OUT_MAX;
+use crate::scan::fix_version::{fix, fix_everywhere, retry_stale_routes};
 
 /// Timeout of one round. It outlasts an election.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);

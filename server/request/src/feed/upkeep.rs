@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::leader::Leader;
 use super::peers::FeedPeers;
+use crate::commit::Commits;
 
 /// Interval for looking for shards without a change log. Their writes until then are not logged.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -18,21 +19,25 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`.
-pub fn run(peers: Arc<FeedPeers>, stop: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn run(
+    peers: Arc<FeedPeers>,
+    commits: Arc<Commits>,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let leader = &peers.leader;
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join(start_logs(leader), leader.fixer.run()) => {}
+            _ = join(start_logs(leader, &commits), leader.fixer.run()) => {}
         }
     })
 }
 
-async fn start_logs(leader: &Leader) {
+async fn start_logs(leader: &Leader, commits: &Commits) {
     loop {
         let groups = leader.led_groups();
-        leader.router.tend_locks(&groups);
+        commits.tend_locks(&groups);
         if leader.check_enabled().is_ok() {
             let deadline = Instant::now() + leader.router.timing().stretch(START_TIMEOUT, 2);
             let mut starts = Vec::new();

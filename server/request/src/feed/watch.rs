@@ -34,7 +34,7 @@ use super::reads::Reads;
 use super::registry::{Registry, Selection, WatchId, check_count};
 use super::snapshot::Snapshots;
 use crate::call::context::{Origin, RequestContext};
-use crate::route::shard_request::open_keyspace;
+use crate::route::keyspaces::open_keyspace;
 
 /// The watches of a node.
 pub struct Watches {

@@ -29,12 +29,12 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::Gets;
 use super::read::GET_BATCH_MAX;
 use crate::call::context::{Origin, RequestContext};
 use crate::call::error::LeaderHint;
 use crate::call::response::value_bytes;
 use crate::call::trace::{RequestTrace, TraceStep};
-use crate::route::Router;
 
 /// Timeout of a batch. A leader that needs longer is busy or gone, or waits for a lock.
 const BATCH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ type Batch = Mutex<Vec<PendingGet>>;
 
 /// A node's batches that are not sent yet. Admission control bounds their gets.
 #[derive(Default)]
-pub(crate) struct ForwardedGets {
+pub(super) struct ForwardedGets {
     open: BTreeMap<Scope, Weak<Batch>>,
     paused_until: BTreeMap<Scope, Instant>,
 }
@@ -103,9 +103,9 @@ impl ForwardedGets {
     }
 }
 
-impl Router {
+impl Gets {
     /// Returns whether the local follower leaves a get to `leader`.
-    pub(crate) fn forwards_get(
+    pub(super) fn forwards_get(
         &self,
         map: &ShardMap,
         get: &v1::GetRequest,
@@ -113,7 +113,7 @@ impl Router {
         leader: NodeId,
         ctx: &RequestContext,
     ) -> bool {
-        let node = self.parts.node;
+        let node = self.router.parts.node;
         // The leader checks only the fence and the features of a batch's first get.
         let is_plain = get.route.is_none()
             && get.read.is_none()
@@ -126,12 +126,12 @@ impl Router {
             && leader != node
             && map.shard(shard).is_some_and(|shard| shard.voters().any(|it| it.node == node))
             && map.region_of(leader) == map.region_of(node)
-            && self.parts.forwarder.round_trip(leader).is_none_or(|it| it <= ROUND_TRIP_MAX)
-            && self.forwarded_gets.lock().admits(scope, Instant::now())
+            && self.router.parts.forwarder.round_trip(leader).is_none_or(|it| it <= ROUND_TRIP_MAX)
+            && self.forwarded.lock().admits(scope, Instant::now())
     }
 
     /// Forwards a get in a batch. On `None`, the caller reads from the local replica.
-    pub(crate) async fn forward_get(
+    pub(super) async fn forward_get(
         &self,
         get: &v1::GetRequest,
         scope: Scope,
@@ -140,7 +140,7 @@ impl Router {
         trace: &mut RequestTrace,
     ) -> Option<v1::GetResponse> {
         let (began, (sender, receiver)) = (Instant::now(), oneshot::channel());
-        let opened = self.forwarded_gets.lock().join(scope, (get.key.clone(), sender));
+        let opened = self.forwarded.lock().join(scope, (get.key.clone(), sender));
         let mut reopened = None;
         if let Some(batch) = opened {
             tokio::task::yield_now().await;
@@ -148,8 +148,8 @@ impl Router {
             reopened = Mutant::JoinsSentGets.enabled().then_some(batch);
             reopened.iter().for_each(|it| it.lock().push((Bytes::new(), oneshot::channel().0)));
             match Box::pin(self.send_gets(gets, get.keyspace.clone(), scope, leader, ctx)).await {
-                true => self.forwarded_gets.lock().resume(scope, began),
-                false => self.forwarded_gets.lock().pause(scope, Instant::now()),
+                true => self.forwarded.lock().resume(scope, began),
+                false => self.forwarded.lock().pause(scope, Instant::now()),
             }
         }
         let response = receiver.await.ok();
@@ -173,10 +173,11 @@ impl Router {
         let (keys, senders): (Vec<_>, Vec<_>) = gets.into_iter().unzip();
         let (count, mut late) = (keys.len(), 0);
         // `forward` counts the first.
-        self.parts.metrics.forwarded_requests.inc_by(count as u64 - 1);
+        self.router.parts.metrics.forwarded_requests.inc_by(count as u64 - 1);
         let operation = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read: None });
         let ctx = RequestContext { deadline: Instant::now() + BATCH_TIMEOUT, keyspace_id, ..*ctx };
-        let sent = self.forward(leader.node, operation, shard, Some(leader), &mut late, &ctx);
+        let sent =
+            self.router.forward(leader.node, operation, shard, Some(leader), &mut late, &ctx);
         // The transport's own timeout does not end a request whose bytes still move.
         let items = match timeout_at(ctx.deadline, sent).await {
             Ok(Ok(Answer::BatchGet(found))) if found.items.len() == count => found.items,

@@ -11,12 +11,13 @@ use coracle_proto::{limits, v1, versions};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 
+use super::Gets;
 use super::consistency::required_consistency;
 use crate::call::context::{Origin, RequestContext};
 use crate::call::error::mismatched;
 use crate::call::trace::RequestTrace;
-use crate::route::Router;
-use crate::route::shard_request;
+use crate::route::attempts::Routed;
+use crate::route::keyspaces::open_keyspace;
 
 /// Maximum shards that one `BatchGet` reads concurrently.
 const SHARD_CONCURRENCY: usize = 32;
@@ -26,9 +27,9 @@ const PARTITIONINGS_MAX: usize = 3;
 /// The keys of one shard, by their indexes in the request, and its response.
 type Part = (Vec<usize>, v1::BatchGetResponse);
 
-impl Router {
+impl Gets {
     /// Reads keys from any shards and returns them in request order.
-    pub(crate) fn batch_get<'a>(
+    pub(super) fn batch_get<'a>(
         &'a self,
         request: &'a v1::BatchGetRequest,
         ctx: &'a RequestContext,
@@ -46,14 +47,14 @@ impl Router {
         limits::check_batch_get(&request.keys)?;
         // Invalid read options are invalid for every shard.
         required_consistency(request.read.as_ref(), (META_SHARD, 0), None)?;
-        self.check_fence(&request.keyspace, ctx).await?;
+        self.router.check_fence(&request.keyspace, ctx).await?;
         for _ in 1..PARTITIONINGS_MAX {
             match self.batch_get_once(request, ctx, trace).await {
                 Err(fault) if fault.reason == Reason::StaleRoute && ctx.origin != Origin::Peer => {
-                    self.refresh(ctx.deadline).await;
+                    self.router.refresh(ctx.deadline).await;
                 }
                 Err(fault) if fault.reason == Reason::UnknownKeyspace => {
-                    self.refresh(ctx.deadline).await;
+                    self.router.refresh(ctx.deadline).await;
                 }
                 result => return result,
             }
@@ -67,8 +68,8 @@ impl Router {
         ctx: &RequestContext,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let map = self.current_map()?;
-        let keyspace = shard_request::open_keyspace(&map, &request.keyspace, ctx.origin)?;
+        let map = self.router.current_map()?;
+        let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
         let mut parts: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
         for (index, key) in request.keys.iter().enumerate() {
             parts.entry(map.locate_key(keyspace, key).id).or_default().push(index);
@@ -116,8 +117,16 @@ impl Router {
             let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
             let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
-            let mut trace = self.new_trace(ctx.trace);
-            let response = self.execute_with_retries(&part, ctx, false, None, &mut trace).await;
+            let mut trace = self.router.new_trace(ctx.trace);
+            let response = self
+                .router
+                .execute_with_retries(
+                    Routed { feature: self, operation: &part, ctx },
+                    false,
+                    None,
+                    &mut trace,
+                )
+                .await;
             response.map(|response| (indexes, response, trace))
         };
         let mut responses =

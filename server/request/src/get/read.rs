@@ -152,9 +152,7 @@ async fn look_up_once(
     }
 }
 
-/// Serves all reads other than linearizable ones. Boxed: see [`Router::execute`].
-///
-/// [`Router::execute`]: crate::route::Router::execute
+/// Serves all reads other than linearizable ones. Boxed, to keep the future of those small.
 async fn look_up_relaxed(
     group: &Group,
     query: KeyQuery,

@@ -7,6 +7,7 @@ use coracle_proto::shard_map::{KeyspaceId, RingId};
 use coracle_raft::clock::HybridTime;
 use parking_lot::Mutex;
 
+use super::Holds;
 use crate::route::Router;
 
 /// Readers that an error names. It counts the others.
@@ -26,16 +27,16 @@ pub(crate) struct Holder {
 #[derive(Default)]
 pub(crate) struct Holders(pub(crate) Mutex<BTreeMap<RingId, Vec<Holder>>>);
 
-impl Router {
+impl Holds {
     /// Adds the readers that are behind a keyspace's history to an error about space or size. It
     /// names none of another keyspace, which may be another tenant's.
-    pub(crate) fn name_holders(&self, mut fault: Fault, id: KeyspaceId) -> Fault {
+    pub(crate) fn name_holders(&self, router: &Router, mut fault: Fault, id: KeyspaceId) -> Fault {
         if !matches!(fault.reason, Reason::DiskFull | Reason::TooLarge) {
             return fault;
         }
-        let Some(map) = self.map().current() else { return fault };
+        let Some(map) = router.map().current() else { return fault };
         let Some(keyspace) = map.keyspace_by_id(id) else { return fault };
-        let horizon_ms = self.now_ms().saturating_sub(keyspace.history_ms);
+        let horizon_ms = router.now_ms().saturating_sub(keyspace.history_ms);
         let is_behind = |holder: &&Holder| {
             holder.keyspace.is_none_or(|held| held == id.0)
                 && HybridTime(holder.version).ms() < horizon_ms

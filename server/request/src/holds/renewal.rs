@@ -1,9 +1,8 @@
 //! Names the versions of a node's long scans to the shards' leaders, which hold them (see
-//! `scan_holds`). A scan of one entity counts for all shards of its ring too, because a merge keeps
+//! `scans`). A scan of one entity counts for all shards of its ring too, because a merge keeps
 //! the higher GC threshold.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::{KeyspaceId, Ring, RingId};
@@ -14,11 +13,12 @@ use coracle_raft::clock::HybridTime;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
+use super::Holds;
 use super::scans::{KEEP, UNTIL_SCANS_END};
 use crate::call::context::RequestContext;
+use crate::route::FAN_OUT_MAX;
 use crate::route::Router;
 use crate::route::rings;
-use crate::scan::fix_version::FAN_OUT_MAX;
 
 /// Interval for checking whether a version has become old; short relative to any history.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,17 +41,17 @@ struct Named {
 
 /// Renews the versions of this node's scans, and withdraws those of scans that have ended. Never
 /// returns.
-pub(crate) async fn run(router: &Arc<Router>) {
+pub(crate) async fn run(router: &Router, holds: &Holds) {
     // A restarted node must not withdraw what the tokens of its last run need.
     let holder = HybridTime::at_ms(router.now_ms()).0 | u64::from(router.node().0 as u16);
-    rings::run_for_each(router.map(), |ring| run_in(router, ring, holder)).await;
+    rings::run_for_each(router.map(), |ring| run_in(router, holds, ring, holder)).await;
 }
 
-async fn run_in(router: &Arc<Router>, ring: RingId, holder: u64) {
+async fn run_in(router: &Router, holds: &Holds, ring: RingId, holder: u64) {
     let mut named: BTreeMap<u32, Named> = BTreeMap::new();
     loop {
-        let has_served = router.scans.has_served.notified();
-        let needs = router.scans.served();
+        let has_served = holds.scans.has_served.notified();
+        let needs = holds.scans.served();
         if needs.is_empty() && named.is_empty() {
             has_served.await;
             continue;
@@ -77,8 +77,13 @@ async fn run_in(router: &Arc<Router>, ring: RingId, holder: u64) {
             let Some((version, until)) = need else {
                 // A leader that misses this keeps the version as long as it was told to.
                 if let Some(last) = named.remove(&id) {
-                    send_to_all(router, map.ring(ring), request(last.version, Duration::ZERO))
-                        .await;
+                    send_to_all(
+                        router,
+                        holds,
+                        map.ring(ring),
+                        request(last.version, Duration::ZERO),
+                    )
+                    .await;
                 }
                 continue;
             };
@@ -88,7 +93,7 @@ async fn run_in(router: &Arc<Router>, ring: RingId, holder: u64) {
                 let interval_ms = RENEW_MS.min(keyspace.history_ms.max(RETENTION_MS_MIN) / 4);
                 (last.version, last.next) = (version, now + Duration::from_millis(interval_ms));
                 let keep = until.saturating_duration_since(now);
-                send_to_all(router, map.ring(ring), request(version, keep)).await;
+                send_to_all(router, holds, map.ring(ring), request(version, keep)).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -116,7 +121,12 @@ fn is_due(history_ms: u64, age_ms: u64) -> bool {
 }
 
 /// Sends a `PinVersionRequest` to all leaders of a ring.
-async fn send_to_all(router: &Arc<Router>, ring: Ring<'_>, request: v1::PinVersionRequest) {
+async fn send_to_all(
+    router: &Router,
+    holds: &Holds,
+    ring: Ring<'_>,
+    request: v1::PinVersionRequest,
+) {
     let (version, mut requests) = (request.version, Vec::new());
     for shard in ring.shards() {
         let route = Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
@@ -125,7 +135,7 @@ async fn send_to_all(router: &Arc<Router>, ring: Ring<'_>, request: v1::PinVersi
     let timeout = router.timing().stretch(TIMEOUT, 2);
     let send = |request| async move {
         let ctx = RequestContext::internal(timeout);
-        if let Err(fault) = router.execute(Operation::PinVersion(request), &ctx).await {
+        if let Err(fault) = router.execute(holds, Operation::PinVersion(request), &ctx).await {
             tracing::debug!(version, %fault, "cannot renew a scan's version");
         }
     };

@@ -3,28 +3,26 @@
 //! A wait is no load, so it holds no permit of admission, and is not logged as slow. It writes
 //! nothing, so a worker that leaves meanwhile costs no task an attempt.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::queue::{WAIT_MAX, pushed_id};
 use coracle_proto::queue_keys::{self, QueueKey};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::shard_map::META_SHARD;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use futures_util::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::Queues;
+use crate::admission::admit_wait;
 use crate::call::context::RequestContext;
-use crate::route::{ForwardError, Router};
+use crate::call::request_ids::missing_request_id;
+use crate::route::attempts::Routed;
 use crate::scan::Scan;
 
 /// Time that a wait leaves of its call's deadline, for its answer and a take. It is at most half.
 const RESERVE: Duration = Duration::from_secs(2);
-/// Retry delay of a wait that is refused.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns how long a call may wait that asks for `wait_ms`.
 pub fn wait_within(wait_ms: u64, ctx: &RequestContext) -> Duration {
@@ -32,25 +30,18 @@ pub fn wait_within(wait_ms: u64, ctx: &RequestContext) -> Duration {
     Duration::from_millis(wait_ms).min(WAIT_MAX).min(remaining - RESERVE.min(remaining / 2))
 }
 
-/// Returns one of the `permits` for waits.
-fn admit_wait(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Fault> {
-    let message = "too many workers wait on this node: use fewer, and take several tasks at once";
-    let refusal = |_| Fault::new(Reason::Overloaded, message).with_retry_after(RETRY_AFTER);
-    permits.clone().try_acquire_owned().map_err(refusal)
-}
-
-impl Router {
+impl Queues {
     /// Returns the time of a push with this request id, and the id of its task.
     pub fn stamp_push(&self, id: Option<v1::RequestId>) -> Result<(u64, u128), Fault> {
         // With a wrong clock, the task might never come due.
-        let checked = self.parts.clock.check();
+        let checked = self.router.parts.clock.check();
         checked.map_err(|error| crate::call::error::from_group(None, META_SHARD, None, error))?;
-        Ok((self.now_ms(), pushed_id(&id.ok_or_else(crate::entry::authorize::missing_request_id)?)))
+        Ok((self.router.now_ms(), pushed_id(&id.ok_or_else(missing_request_id)?)))
     }
 
     /// Returns the first key of a queue, which shows that it was created or has tasks.
     pub async fn find_queue(
-        self: &Arc<Self>,
+        &self,
         keyspace: &str,
         queue: &str,
         ctx: RequestContext,
@@ -59,7 +50,7 @@ impl Router {
         let (keyspace, key) = (keyspace.to_owned(), created.clone());
         let get = v1::GetRequest { keyspace: keyspace.clone(), key, ..Default::default() };
         if let Answer::Get(v1::GetResponse { entry: Some(_), .. }) =
-            self.execute(Operation::Get(get), &ctx).await?
+            self.gets.execute(&mut Operation::Get(get), &ctx).await?
         {
             return Ok(created);
         }
@@ -72,13 +63,13 @@ impl Router {
         };
         // A node that has just started refuses the scans of clients, but serves pushes.
         let ctx = RequestContext::internal(ctx.remaining());
-        let mut scan = Scan::begin(self.clone(), request, ctx).await?;
+        let mut scan = Scan::begin(self.router.clone(), request, ctx).await?;
         while let Some(page) = scan.next_page().await? {
             if let Some(it) = page.entries.into_iter().find(|it| queue_keys::shows_queue(&it.key)) {
                 return Ok(it.key);
             }
         }
-        let flag = if self.current_map()?.has_rings() { " -k KEYSPACE" } else { "" };
+        let flag = if self.router.current_map()?.has_rings() { " -k KEYSPACE" } else { "" };
         let message = format!(
             "keyspace {keyspace:?} has no queue {queue:?}: check the name, or run `coracle queue \
              create {queue}{flag}` first"
@@ -93,24 +84,9 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let _permit = admit_wait(&self.lines.waits)?;
-        self.execute_with_retries(wait, ctx, false, None, &mut self.new_trace(None)).await
-    }
-
-    /// Sends a wait to the leader. That node does not learn if the caller leaves, so the wait keeps
-    /// its permit until the answer comes.
-    pub(crate) fn forward_wait(
-        &self,
-        to: NodeId,
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<BoxFuture<'static, Result<Bytes, ForwardError>>, Fault> {
-        let permit = admit_wait(&self.lines.forwarded_waits)?;
-        let forwarded = self.parts.forwarder.forward_wait(to, body, timeout);
-        let (sender, answer) = oneshot::channel();
-        self.spawn("forwarded wait", |_| async move {
-            drop((sender.send(forwarded.await), permit));
-        });
-        let stopped = |_| Err(ForwardError::Lost("this node is shutting down".to_owned()));
-        Ok(Box::pin(async move { answer.await.unwrap_or_else(stopped) }))
+        let routed = Routed { feature: self, operation: wait, ctx };
+        self.router
+            .execute_with_retries(routed, false, None, &mut self.router.new_trace(None))
+            .await
     }
 }

@@ -20,12 +20,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Attempt;
 use super::head::{Head, due_prefix};
 use super::waiters::{Place, Waiters, Woken};
+use super::{Attempt, queue_time_ms};
 use crate::call::error::ServeError;
 use crate::route::Router;
-use crate::route::shard_request::recreated_keyspace;
+use crate::route::keyspaces::recreated_keyspace;
 use crate::scan::page::{PageSpec, read_page};
 
 /// Lines of a node, each with a task. A call that needs another gets `OVERLOADED`.
@@ -41,8 +41,6 @@ const HEAD_KEYS_MAX: usize = 1_024;
 const HEAD_KEYS_MIN: usize = 16;
 /// Calls that wait on a node, for its own queues or those of others. Further ones get `OVERLOADED`.
 const WAITS_MAX: usize = 20_000;
-/// Waits that a node forwards at once: half of what a connection to another node carries.
-const FORWARDED_WAITS_MAX: usize = 2_048;
 /// Longest time until a line notices an election, a split or a jump of the clock.
 const TICK: Duration = Duration::from_secs(1);
 /// That time while nobody uses the line.
@@ -53,12 +51,10 @@ const LOOK_AHEAD_MS: u64 = 2_000;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lines of a node.
-pub(crate) struct Lines {
+pub(super) struct Lines {
     by_name: Mutex<BTreeMap<LineName, Arc<Line>>>,
     /// A permit for each call that may wait.
     pub(super) waits: Arc<Semaphore>,
-    /// A permit for each of those that is forwarded.
-    pub(super) forwarded_waits: Arc<Semaphore>,
 }
 
 /// The shard, the keyspace and the queue's name.
@@ -103,9 +99,7 @@ struct Waiting<'a>(&'a Line, Place);
 
 impl Default for Lines {
     fn default() -> Lines {
-        let [waits, forwarded_waits] =
-            [WAITS_MAX, FORWARDED_WAITS_MAX].map(Semaphore::new).map(Arc::new);
-        Lines { by_name: Mutex::default(), waits, forwarded_waits }
+        Lines { by_name: Mutex::default(), waits: Arc::new(Semaphore::new(WAITS_MAX)) }
     }
 }
 
@@ -131,7 +125,7 @@ impl Attempt<'_> {
         let (router, entity) = (self.router, self.entity);
         let name = (self.group.shard(), entity.keyspace, self.queue.to_owned());
         let tenure = tenure_of(router, self.group, entity)?;
-        let mut lines = router.lines.by_name.lock();
+        let mut lines = self.lines.by_name.lock();
         if let Some(line) = lines.get(&name).filter(|line| line.tenure >= tenure && line.touch()) {
             return Ok(line.clone());
         } else if router.admission().shutdown().is_cancelled() {
@@ -147,8 +141,8 @@ impl Attempt<'_> {
         let line = Arc::new(Line { name: name.clone(), entity, tenure, state, has_work, scanned });
         lines.insert(name, line.clone());
         drop(lines);
-        let running = Running(line.clone());
-        router.spawn("queue", move |router| async move { running.run(&router).await });
+        let (running, own, lines) = (Running(line.clone()), router.clone(), self.lines.clone());
+        router.spawn("queue", async move { running.run(&own, &lines).await });
         Ok(line)
     }
 
@@ -269,9 +263,9 @@ impl Line {
 
     /// Wakes workers, and scans if that is needed. Returns the time until it must be called again,
     /// or `None` if the line has ended.
-    async fn tend(&self, router: &Router) -> Option<Duration> {
-        let (group, lines) = (self.group(router)?, router.lines.by_name.lock().len());
-        let (now_ms, now) = (router.queue_time_ms(&group), Instant::now());
+    async fn tend(&self, router: &Router, lines: &Lines) -> Option<Duration> {
+        let (group, lines) = (self.group(router)?, lines.by_name.lock().len());
+        let (now_ms, now) = (queue_time_ms(router, &group), Instant::now());
         let (start, limit) = {
             let mut state = self.state.lock();
             state.head.capacity = (KEYS_MAX / lines.max(1)).clamp(HEAD_KEYS_MIN, HEAD_KEYS_MAX);
@@ -352,17 +346,17 @@ impl State {
 }
 
 impl Running {
-    async fn run(self, router: &Router) {
+    async fn run(self, router: &Router, lines: &Lines) {
         let line = &self.0;
         if let Some(group) = line.group(router) {
             let (keyspace, prefix) = (line.entity.keyspace, due_prefix(&line.name.2));
             let _observation = group.observe(keyspace, &prefix, line.clone()).await;
             drop(group);
-            while let Some(pause) = line.tend(router).await {
+            while let Some(pause) = line.tend(router, lines).await {
                 let _ = timeout(pause, line.has_work.notified()).await;
             }
         }
-        let mut lines = router.lines.by_name.lock();
+        let mut lines = lines.by_name.lock();
         if lines.get(&line.name).is_some_and(|it| Arc::ptr_eq(it, line)) {
             lines.remove(&line.name);
         }

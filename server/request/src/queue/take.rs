@@ -13,8 +13,8 @@ use prost::Message;
 use super::line::Claim;
 use super::{Attempt, Get, Noted};
 use crate::call::error::ServeError;
+use crate::call::error::locked;
 use crate::call::response;
-use crate::route::locked::locked;
 
 /// Time after a take for which its retry is awaited after an outage: that for which a shard keeps
 /// the take's result.

@@ -1,7 +1,7 @@
 //! Keeps requests out of closed keyspaces, and late retries out of restored ones.
 //!
 //! Every attempt compares its fence with the keyspace's in the cached map, both on the node that it
-//! entered and on the one that serves it (`shard_request::open_keyspace`). Attempts that passed
+//! entered and on the one that serves it (`open_keyspace`). Attempts that passed
 //! under an older map may still be under way, so closing a keyspace takes three steps: every node
 //! stores the new map, every node calls [`Router::await_older_requests`], and the controller fixes
 //! a version on all shards. Nothing that was admitted earlier can be written after that.
@@ -25,8 +25,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Router;
-use super::shard_request::{self, open_keyspace};
+use super::attempts::Routed;
+use super::feature::AnyFeature;
+use super::keyspaces::open_keyspace;
 use crate::call::context::{Origin, RequestContext};
+use crate::call::fields::request_id;
 use crate::call::trace::RequestTrace;
 
 impl Router {
@@ -88,6 +91,7 @@ impl Router {
     /// lie slightly ahead of this node's clock, and the caller has no id to replace.
     pub(crate) fn repeat_under_new_id<'a>(
         &'a self,
+        feature: &'a dyn AnyFeature,
         operation: &'a mut Operation,
         fault: Fault,
         ctx: &'a RequestContext,
@@ -100,11 +104,11 @@ impl Router {
                 return Err(fault);
             }
             sleep(wait).await;
-            if let Some(id) = shard_request::request_id(operation) {
+            if let Some(id) = request_id(operation) {
                 *id = None;
             }
             let _issued = self.assign_id(operation);
-            self.execute_with_retries(operation, ctx, true, None, trace).await
+            self.execute_with_retries(Routed { feature, operation, ctx }, true, None, trace).await
         })
     }
 }

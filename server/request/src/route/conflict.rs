@@ -12,15 +12,26 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use super::Router;
-use super::shard_request::{first_key, is_write};
+use crate::call::context::{Origin, RequestContext};
+use crate::call::fields::first_key;
+use crate::call::fields::is_write;
+use crate::call::growth::names_consumers;
 
 /// A keyspace's name, and a key of an entity in it.
 type Place<'a> = (&'a str, &'a Bytes);
 
 impl Router {
     /// Counts a client's request if it has ended in a conflict.
-    pub(crate) fn count_conflict(&self, operation: &Operation, result: &Result<Answer, Fault>) {
-        let found = conflict(operation, result, |name| self.has_consumers(name));
+    pub(crate) fn count_conflict(
+        &self,
+        operation: &Operation,
+        ctx: &RequestContext,
+        result: &Result<Answer, Fault>,
+    ) {
+        if ctx.origin != Origin::Client {
+            return;
+        }
+        let found = conflict(operation, result, |name| names_consumers(self.map(), name));
         let Some((cause, place)) = found else { return };
         self.parts.metrics.conflicts.with([cause.as_str()]).inc();
         if let Some(((name, key), map)) = place.zip(self.parts.map.current())

@@ -10,14 +10,17 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Stage;
+use futures_util::future::BoxFuture;
 use prost::Message;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::shard_request::is_wait;
 use super::target::{latest_leader, leader_in};
 use super::{ForwardError, Router};
+use crate::admission::admit_wait;
 use crate::call::context::RequestContext;
 use crate::call::error::{self, LeaderHint};
+use crate::call::fields::is_wait;
 use crate::call::response;
 
 /// Time reserved for the response of a forwarded request to travel back.
@@ -33,6 +36,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 const DOUBLINGS_MAX: u32 = 2;
 /// Wait before checking for a new leader; nearly all responses arrive sooner.
 const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
+/// Waits that a node forwards at once: half of what a connection to another node carries.
+pub(super) const FORWARDED_WAITS_MAX: usize = 2_048;
 
 impl Router {
     /// Forwards an operation. Without a response its outcome is unknown. `known` is the shard's
@@ -117,6 +122,24 @@ impl Router {
                 false => fault,
             }
         })
+    }
+
+    /// Sends a wait to the leader. That node does not learn if the caller leaves, so the wait keeps
+    /// its permit until the answer comes.
+    fn forward_wait(
+        &self,
+        to: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<BoxFuture<'static, Result<Bytes, ForwardError>>, Fault> {
+        let permit = admit_wait(&self.forwarded_waits)?;
+        let forwarded = self.parts.forwarder.forward_wait(to, body, timeout);
+        let (sender, answer) = oneshot::channel();
+        self.spawn("forwarded wait", async move {
+            drop((sender.send(forwarded.await), permit));
+        });
+        let stopped = |_| Err(ForwardError::Lost("this node is shutting down".to_owned()));
+        Ok(Box::pin(async move { answer.await.unwrap_or_else(stopped) }))
     }
 
     /// Waits until a new leader other than `target` is known. A partitioned node never responds, and

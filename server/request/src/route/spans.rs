@@ -1,17 +1,22 @@
-//! Records the spans of sampled requests. On a node that exports none, each function only checks
-//! that, and the caller's context travels on unchanged.
+//! Records the spans of sampled requests, and logs slow ones. On a node that exports no spans, the
+//! caller's context travels on unchanged.
 
 use std::sync::Arc;
 
+use coracle_proto::reason::Fault;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::trace_context::TraceContext;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::group::Written;
 use coracle_server_base::spans::{Tracer, Work};
 use tokio::time::Instant;
 
 use super::Router;
 use crate::call::context::Origin;
+use crate::call::context::RequestContext;
+use crate::call::fields::{first_key, name_of};
 use crate::call::trace::RequestTrace;
 
 /// The place of a request in its trace.
@@ -22,7 +27,71 @@ pub(crate) struct RequestSpan {
     parent: Option<[u8; 8]>,
 }
 
+/// An operation that is being served.
+pub(crate) struct Observed {
+    /// Its context, under its own span.
+    pub(crate) ctx: RequestContext,
+    pub(crate) trace: RequestTrace,
+    name: &'static str,
+    began: Instant,
+    /// Logs show only a key's length.
+    key_bytes: usize,
+    span: RequestSpan,
+}
+
 impl Router {
+    /// Begins the span and the trace of an operation.
+    pub(crate) fn observe(
+        &self,
+        operation: &Operation,
+        ctx: &RequestContext,
+        began: Instant,
+    ) -> Observed {
+        let span = self.begin_span(ctx.trace, ctx.origin);
+        Observed {
+            ctx: RequestContext { trace: span.context, ..*ctx },
+            trace: self.new_trace(span.context),
+            name: name_of(operation),
+            began,
+            key_bytes: first_key(operation).map_or(0, |(_, key)| key.len()),
+            span,
+        }
+    }
+
+    /// Ends an operation's span, and logs it if it was slow.
+    pub(crate) fn conclude(&self, observed: &Observed, result: &Result<Answer, Fault>) {
+        let Observed { ctx, trace, name, began, key_bytes, span } = observed;
+        let reason = result.as_ref().err().map(|fault| fault.reason);
+        self.end_span(span, name, *began, reason, trace.shard);
+        self.log_if_slow(name, *began, reason, *key_bytes, ctx, trace);
+    }
+
+    /// Records and logs the request if it was slow.
+    pub(crate) fn log_if_slow(
+        &self,
+        name: &str,
+        began: Instant,
+        failed: Option<Reason>,
+        key_bytes: usize,
+        ctx: &RequestContext,
+        trace: &RequestTrace,
+    ) {
+        let took = began.elapsed();
+        if took >= self.parts.slow_threshold {
+            self.parts.metrics.slow_requests.inc();
+            let trace_id = ctx.trace.map(|context| context.trace_id_hex());
+            let mut slow = trace.to_slow(name, took, failed, ctx.origin, self.now_ms());
+            slow.trace_id = trace_id.clone().unwrap_or_default();
+            self.activity.add_slow(slow);
+            let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
+            let (reason, origin) = (failed.map(|reason| reason.as_str()), ctx.origin);
+            tracing::warn!(
+                name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out,
+                trace_id = trace_id.as_deref(), "slow request"
+            );
+        }
+    }
+
     /// Starts to record spans. Later calls have no effect.
     pub fn trace_with(&self, tracer: Arc<Tracer>) {
         self.tracer.get_or_init(|| tracer);

@@ -12,12 +12,12 @@ use coracle_proto::{ring, v1};
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+use super::shard::Fixes;
 use crate::call::context::{Origin, RequestContext};
 use crate::call::error::{self, mismatched};
+use crate::route::FAN_OUT_MAX;
 use crate::route::Router;
 
-/// Maximum concurrent shard requests.
-pub const FAN_OUT_MAX: usize = 32;
 /// Attempts while shards keep changing; the last error is then returned.
 const ATTEMPTS_MAX: u32 = 8;
 /// Backoff unit between attempts: about the time a split takes to reach the shard map.
@@ -35,7 +35,7 @@ pub(crate) async fn fix(
     let send = |request: v1::FixVersionRequest| async move {
         let shard = request.route.map_or(0, |route| route.shard);
         loop {
-            match router.execute(Operation::FixVersion(request.clone()), ctx).await {
+            match router.execute(&Fixes, Operation::FixVersion(request.clone()), ctx).await {
                 Ok(Answer::FixVersion(fixed)) => return Ok((shard, fixed)),
                 Ok(_) => return Err(mismatched()),
                 Err(fault) if outwaits(&fault, ctx) => tokio::time::sleep(BACKOFF).await,

@@ -18,12 +18,14 @@ use coracle_storage_env::Exec;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::oneshot;
 
-use super::fix_version::{self, FAN_OUT_MAX, ShardVersion};
+use super::fix_version::{self, ShardVersion};
 use super::merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
 use super::page::{PAGE_BYTES_MIN, entry_bytes, page_entries};
+use super::shard::Pages;
 use crate::admission::Reservation;
 use crate::call::context::RequestContext;
 use crate::call::error::mismatched;
+use crate::route::FAN_OUT_MAX;
 use crate::route::Router;
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
@@ -313,7 +315,7 @@ pub(super) async fn fetch_page(
     request: v1::ScanRequest,
     ctx: &RequestContext,
 ) -> Result<v1::ScanResponse, Fault> {
-    match router.execute(Operation::Scan(request), ctx).await? {
+    match router.execute(&Pages, Operation::Scan(request), ctx).await? {
         Answer::Scan(page) => Ok(page),
         _ => Err(mismatched()),
     }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Scan;
 use crate::call::context::Reading;
+use crate::holds::Holds;
 use crate::holds::renewal::{CHECK_INTERVAL, is_old};
 use crate::holds::scans::ScanId;
 use crate::route::Router;
@@ -38,11 +39,11 @@ pub struct ScanStream {
 }
 
 /// Starts a scan's task. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
-pub fn open(mut scan: Scan, exec: &Arc<dyn Exec>) -> ScanStream {
+pub fn open(mut scan: Scan, holds: Arc<Holds>, exec: &Arc<dyn Exec>) -> ScanStream {
     scan.exec = Some(exec.clone());
     let (requests, receiver) = mpsc::channel(1);
     let (error_sender, error) = oneshot::channel();
-    exec.spawn("scan", Box::pin(run(scan, ReaderChannels { receiver, error_sender })));
+    exec.spawn("scan", Box::pin(run(scan, holds, ReaderChannels { receiver, error_sender })));
     ScanStream { requests, error, finished: false }
 }
 
@@ -76,12 +77,13 @@ struct ReaderChannels {
     error_sender: oneshot::Sender<Fault>,
 }
 
-/// Tells the node's holds how far a stream's reader has come (see `scan_holds`).
+/// Tells the node's holds how far a stream's reader has come (see `holds::scans`).
 ///
 /// Pages that were sent may never be read: a client can take the first, close the stream, and come
 /// back with its token. So only its [`Reading`] tells whether the last page ends the scan.
 struct Progress {
     router: Arc<Router>,
+    holds: Arc<Holds>,
     /// Its version is that of the last page.
     id: ScanId,
     reading: Reading,
@@ -110,7 +112,7 @@ impl Progress {
         if is_end {
             self.end(is_old(&self.router, self.id.keyspace, page.version));
         } else if self.reading == Reading::Unknown && (self.has_sent || self.is_resumed) {
-            self.router.scans.record_token(self.id.keyspace.0, page.version);
+            self.holds.scans.record_token(self.id.keyspace.0, page.version);
         } else {
             self.keep_open();
         }
@@ -118,22 +120,23 @@ impl Progress {
 
     fn keep_open(&mut self) {
         let is_new = !std::mem::replace(&mut self.is_open, true);
-        self.router.scans.keep_open(self.id, is_new);
+        self.holds.scans.keep_open(self.id, is_new);
     }
 
     fn end(&mut self, lingers: bool) {
         if self.is_open {
-            self.router.scans.end(self.id, lingers);
+            self.holds.scans.end(self.id, lingers);
         }
     }
 }
 
-async fn run(scan: Scan, reader: ReaderChannels) {
+async fn run(scan: Scan, holds: Arc<Holds>, reader: ReaderChannels) {
     let ScanToken { keyspace, version, digest, .. } = scan.token;
     let (router, versions) = (scan.router.clone(), scan.version());
     let is_resumed = !scan.request.resume_token.is_empty();
     let progress = Mutex::new(Progress {
         router: router.clone(),
+        holds,
         id: ScanId { keyspace, version, digest },
         reading: scan.ctx.reading,
         is_resumed,

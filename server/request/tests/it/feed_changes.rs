@@ -7,7 +7,7 @@ use coracle_proto::peer::{ChangesRequest, ChangesResponse, PollRequest, PolledSh
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
 use coracle_proto::v1;
-use coracle_server_request::feed::peers::decode_error;
+use coracle_server_request::call::response::decode_error;
 use futures_util::FutureExt;
 use prost::Message;
 use tokio::time::{Instant, timeout};

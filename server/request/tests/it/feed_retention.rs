@@ -15,7 +15,7 @@ use coracle_proto::shard_map::{DEFAULT_RING_ID, ShardId};
 use coracle_proto::v1;
 use coracle_raft::command::Settings;
 use coracle_server_request::call::context::{Origin, RequestContext};
-use coracle_server_request::feed::queues::Queues;
+use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::import::import;
@@ -367,7 +367,7 @@ async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
 #[tokio::test(start_paused = true)]
 async fn the_leader_of_a_queue_counts_its_tasks() {
     let nodes = with_keyspace_like("rows").await;
-    let both = [&nodes.one, &nodes.two].map(|node| Queues::new(node.feed.peers.clone()));
+    let both = [&nodes.one, &nodes.two].map(|node| TaskCounts::new(node.feed.peers.clone()));
     let count = async || {
         let mut stats = Vec::new();
         for queues in &both {

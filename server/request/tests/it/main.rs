@@ -19,6 +19,7 @@ mod service_queue;
 mod service_rings;
 mod service_rounds;
 mod service_router;
+mod service_runs;
 mod service_scan;
 mod service_scan_holds;
 mod service_scan_readers;

@@ -232,7 +232,7 @@ async fn a_leader_refuses_an_import_from_the_future() {
             ..Default::default()
         };
         let ctx = RequestContext::internal(Duration::from_secs(2));
-        let fault = nodes.one.router.execute(Operation::ImportArc(part), &ctx).await.unwrap_err();
+        let fault = nodes.one.execute_in(Operation::ImportArc(part), &ctx).await.unwrap_err();
         assert_eq!((fault.reason, fault.outcome), (Reason::ClockOutOfBound, Outcome::NotApplied));
     }
     assert!(restore(&nodes, 7, 0, &[]).await.unwrap() < ahead, "the shard's clock has stayed");
@@ -313,7 +313,7 @@ async fn pins_and_the_cleanup_need_no_fence() {
     let (router, ctx) = (&nodes.one.router, RequestContext::internal(Duration::from_secs(20)));
     let (route, until_ms) = (Some(v1::Route { shard: 3, shard_epoch: 0 }), router.now_ms() + 9_000);
     let pin = v1::PinVersionRequest { route, version, until_ms, ..Default::default() };
-    router.execute(Operation::PinVersion(pin), &ctx).await.unwrap();
+    nodes.one.execute_in(Operation::PinVersion(pin), &ctx).await.unwrap();
     let mut request = v1::DeleteRangeRequest {
         keyspace: "_deleted-2".to_owned(),
         all: true,
@@ -424,7 +424,7 @@ async fn open_restored(nodes: &Nodes) -> u64 {
     for shard in 1..=4 {
         let route = Some(v1::Route { shard, shard_epoch: 0 });
         let fix = v1::FixVersionRequest { route, version, ..Default::default() };
-        router.execute(Operation::FixVersion(fix), &ctx).await.unwrap();
+        nodes.one.execute_in(Operation::FixVersion(fix), &ctx).await.unwrap();
     }
     let mut map = shard_map(2);
     map.keyspaces[1].readable_from = version;

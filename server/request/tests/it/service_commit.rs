@@ -19,6 +19,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge};
+use coracle_server_request::call::Call;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_security::access::{Access, AccessParts, Caller};
 use coracle_server_security::tls::Channel;
@@ -134,7 +135,12 @@ pub(crate) async fn stop_at(nodes: &Nodes, point: Failpoint, request: v1::Commit
 }
 
 pub(crate) async fn unlocked(nodes: &Nodes) {
-    until(|| nodes.one.router.locked_entities() + nodes.two.router.locked_entities() == 0).await;
+    until(|| {
+        nodes.one.door.features().commits.locked_entities()
+            + nodes.two.door.features().commits.locked_entities()
+            == 0
+    })
+    .await;
 }
 
 async fn balances(nodes: &Nodes) -> [Option<i64>; 2] {
@@ -171,7 +177,7 @@ async fn a_late_copy_of_an_answered_batch_locks_nothing() {
         unlocked(&nodes).await;
     }
     assert_eq!(commit(&nodes.one, late).await.unwrap_err().reason, Reason::RetryWindowPassed);
-    assert_eq!(nodes.two.router.locked_entities(), 0);
+    assert_eq!(nodes.two.door.features().commits.locked_entities(), 0);
     nodes.stop().await;
 }
 
@@ -298,7 +304,7 @@ async fn a_home_that_has_missed_a_restore_decides_nothing_until_it_has_the_map()
     let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::StaleRoute, Outcome::NotApplied));
     assert_eq!(fault.number(metadata::INDEX), None, "it would settle earlier attempts");
-    assert_eq!(nodes.two.router.locked_entities(), 0);
+    assert_eq!(nodes.two.door.features().commits.locked_entities(), 0);
 
     let (mut map, from_ms) = (shard_map(2), nodes.one.router.now_ms() + 1);
     (map.keyspaces[1].revision, map.keyspaces[1].retries_from_ms) = (2, from_ms);
@@ -341,9 +347,9 @@ async fn a_lock_that_lasts_refuses_batches_and_writes_and_is_reported_when_old()
     assert!(fault.message.contains(&key_on(3)), "{fault}");
     let fault = nodes.two.put(put(&key_on(3), "1")).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::KeyLocked, Outcome::NotApplied));
-    assert_eq!(nodes.two.router.locks_warning(), None);
+    assert_eq!(nodes.two.door.features().commits.locks_warning(), None);
     nodes.clock.advance(Duration::from_secs(11));
-    let warning = nodes.two.router.locks_warning().unwrap();
+    let warning = nodes.two.door.features().commits.locks_warning().unwrap();
     assert!(warning.shards == [3] && warning.detail.ends_with("s1"), "{warning:?}");
     nodes.net.cut.store(false, Ordering::SeqCst);
     unlocked(&nodes).await;
@@ -362,7 +368,7 @@ async fn a_slow_participant_aborts_at_most_the_first_batch() {
         for _ in 0..aborts {
             let fault = commit(&nodes.one, transfer()).await.unwrap_err();
             assert_eq!(fault.abort_cause(), Some(AbortCause::Unavailable), "{fault}");
-            until(|| nodes.two.router.locked_entities() == 1).await;
+            until(|| nodes.two.door.features().commits.locked_entities() == 1).await;
             unlocked(&nodes).await;
             // The step that recovery has sent too.
             sleep(Duration::from_millis(2 * delay_ms)).await;
@@ -413,7 +419,8 @@ async fn a_dead_participant_is_unavailable_and_holds_up_other_entities_only_once
         for is_first in [true, false, false] {
             let began = Instant::now();
             let never_locked = async {
-                until(|| !is_first && nodes.one.router.locked_entities() > 0).await;
+                until(|| !is_first && nodes.one.door.features().commits.locked_entities() > 0)
+                    .await;
                 panic!("the healthy entity is locked again");
             };
             let fault = tokio::select! {
@@ -460,7 +467,7 @@ async fn overlapping_checks_do_not_starve_a_batch_that_writes() {
                 home.into_iter().chain(prices.iter().map(|price| add(price, 1))).chain(last);
             let request = batch(items.collect());
             sleep(Duration::from_secs(1)).await;
-            until(|| nodes.two.router.locked_entities() == 2).await;
+            until(|| nodes.two.door.features().commits.locked_entities() == 2).await;
             commit(&nodes.one, request).await.unwrap();
         }
     };
@@ -636,9 +643,8 @@ async fn a_batch_within_a_shard_changes_nothing_if_any_keyspace_is_over_its_quot
     let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
 
     let (request, ctx) = (count_key_and_row(1), RequestContext::client(None));
-    let operation = Some(Operation::Commit(request.clone()));
-    let served = nodes.one.router.serve_client(&rights, 0, operation, &ctx).await;
-    let fault = served.map(|(answer, _)| answer).unwrap_err();
+    let call = Call::lone(Operation::Commit(request.clone()), ctx);
+    let fault = nodes.one.door.serve(&rights, call).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::QuotaExceeded, Outcome::NotApplied));
     // Only a restore may go on.
     let records = vec![v1::ImportRecord::default()];

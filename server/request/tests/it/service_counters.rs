@@ -11,11 +11,11 @@ use coracle_server_request::call::context::RequestContext;
 
 use crate::service_harness::{Nodes, get, key_on, put};
 
-fn increment(key: &str, ttl_ms: u64) -> Operation {
+pub(crate) fn increment(key: &str, ttl_ms: u64) -> Operation {
     write(key, Kind::IncrementKeepTtl(v1::IncrementKeepTtlOperation { by: 1, ttl_ms }))
 }
 
-fn write(key: &str, kind: Kind) -> Operation {
+pub(crate) fn write(key: &str, kind: Kind) -> Operation {
     let kind = Some(kind);
     let operations = vec![v1::Operation { key: key.to_owned().into(), condition: None, kind }];
     Operation::Write(v1::WriteRequest { operations, ..Default::default() })
@@ -52,7 +52,7 @@ async fn a_write_that_a_retry_would_falsify_needs_a_request_id() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let serve = async |operation| {
         let ctx = RequestContext::client(None);
-        nodes.one.router.admit_and_execute(0, Some(operation), &ctx).await.map(drop)
+        nodes.one.enter(operation, ctx).await.map(drop)
     };
     let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
     let take = v1::queue_request::Kind::Take(v1::TakeRequest::default());

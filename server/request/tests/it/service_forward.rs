@@ -24,7 +24,7 @@ async fn forward_timeout_is_retried_until_the_callers_deadline() {
     // With a short timeout, the attempt's deadline is the caller's.
     *nodes.net.reject_next.lock() = Some(Reason::DeadlineNotApplied);
     let call = RequestContext::client(Some(Duration::from_secs(1)));
-    let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
+    let fault = nodes.one.execute_in(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DeadlineNotApplied);
     nodes.stop().await;
 }

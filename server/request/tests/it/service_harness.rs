@@ -32,11 +32,16 @@ use coracle_server_request::admission::Admission;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::call::growth::Growth;
 use coracle_server_request::call::request_ids::RequestIds;
+use coracle_server_request::call::{Call, CallResult};
+use coracle_server_request::dispatch::Features;
+use coracle_server_request::entry::Door;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
 use coracle_server_request::feed::watch::Watches;
 use coracle_server_request::route::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
+use coracle_server_security::access::{Access, AccessParts, Caller, Rights};
+use coracle_server_security::tls::Channel;
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
@@ -111,8 +116,7 @@ impl Observer for NoopObserver {
 /// The link between the nodes, with its faults and counters.
 #[derive(Default)]
 pub(crate) struct TestNet {
-    routers: Mutex<BTreeMap<NodeId, Arc<Router>>>,
-    feeds: Mutex<BTreeMap<NodeId, Arc<FeedPeers>>>,
+    doors: Mutex<BTreeMap<NodeId, Door>>,
     /// Number of responses to drop after serving the request.
     pub(crate) lose: AtomicUsize,
     /// Number of requests to leave hanging forever.
@@ -146,8 +150,8 @@ pub(crate) struct TestNet {
 
 impl TestNet {
     async fn serve_feed(&self, from: NodeId, to: NodeId, body: Bytes) -> Result<Bytes, String> {
-        let feed = self.feeds.lock()[&to].clone();
-        let answer = feed.serve_forwarded(from, body).await;
+        let door = self.doors.lock()[&to].clone();
+        let answer = door.serve_forwarded(from, body).await;
         if let delay @ 1.. = self.feed_delay_ms.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(delay)).await;
         }
@@ -193,10 +197,10 @@ impl Forwarder for TestForwarder {
                 let result = Some(Answer::Error(Fault::new(reason, "injected").to_pipeline()));
                 return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
             }
-            let router = net.routers.lock().get(&to).cloned();
+            let door = net.doors.lock().get(&to).cloned();
             let cut = net.cut.load(Ordering::SeqCst);
-            let router =
-                router.filter(|_| !cut).ok_or(ForwardError::Lost("no such link".to_owned()))?;
+            let door =
+                door.filter(|_| !cut).ok_or(ForwardError::Lost("no such link".to_owned()))?;
             let pages = net.page_delay_ms.load(Ordering::SeqCst);
             let later = pages + net.later_page_delay_ms.load(Ordering::SeqCst);
             let delay = match v1::PipelineRequest::decode(body.clone()).map(|it| it.operation) {
@@ -217,7 +221,7 @@ impl Forwarder for TestForwarder {
                 if FeedPeers::is_feed_request(&body) {
                     return net.serve_feed(from, to, body).await;
                 }
-                router.serve_forwarded(from, body).await
+                door.serve_forwarded(from, body).await
             };
             let less = |left: usize| left.checked_sub(1);
             if net.ignore.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
@@ -294,9 +298,12 @@ pub(crate) struct TestFeed {
 }
 
 impl TestFeed {
-    fn start(router: &Arc<Router>, exec: Arc<dyn Exec>, stop: &CancellationToken) -> TestFeed {
-        let peers = FeedPeers::new(router.clone(), true);
-        exec.spawn("change logs", Box::pin(upkeep::run(peers.clone(), stop.clone())));
+    fn start(features: &Features, exec: Arc<dyn Exec>, stop: &CancellationToken) -> TestFeed {
+        let peers = features.feed.clone();
+        exec.spawn(
+            "change logs",
+            Box::pin(upkeep::run(peers.clone(), features.commits.clone(), stop.clone())),
+        );
         let snapshots = Snapshots::new(peers.clone(), exec.clone());
         let watches = Watches::start(peers.clone(), snapshots.clone(), exec);
         TestFeed { peers, snapshots, watches }
@@ -305,6 +312,7 @@ impl TestFeed {
 
 pub(crate) struct Node {
     pub(crate) feed: TestFeed,
+    pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) source: Arc<Source>,
@@ -505,7 +513,7 @@ async fn start(
     let source = Arc::new(Source { cache: cache.clone(), is_virtual, ..Source::default() });
     let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
     let metrics = Metrics::new(&Build::default());
-    let router = Router::new(RouterParts {
+    let parts = RouterParts {
         node,
         map: cache.clone(),
         source: source.clone(),
@@ -520,12 +528,25 @@ async fn start(
         slow_threshold: Duration::from_secs(60),
         exec: exec.clone(),
         lease: Timing::default().lease(),
-    });
-    net.routers.lock().insert(node, router.clone());
-    let feed = TestFeed::start(&router, exec, &stop);
-    net.feeds.lock().insert(node, feed.peers.clone());
-    let map = cache;
-    Node { feed, router, map, source, gate, draining, metrics, host, apply_delay_ms, log, stop }
+    };
+    let door = Door::new(Features::new(parts, true));
+    net.doors.lock().insert(node, door.clone());
+    let feed = TestFeed::start(door.features(), exec, &stop);
+    let (map, router) = (cache, door.router().clone());
+    Node {
+        feed,
+        door,
+        router,
+        map,
+        source,
+        gate,
+        draining,
+        metrics,
+        host,
+        apply_delay_ms,
+        log,
+        stop,
+    }
 }
 
 async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
@@ -556,7 +577,34 @@ pub(crate) async fn advance_time(time: Duration) {
 
 impl Node {
     pub(crate) async fn execute(&self, operation: Operation) -> Result<Answer, Fault> {
-        self.router.execute(operation, &RequestContext::client(None)).await
+        self.execute_in(operation, &RequestContext::client(None)).await
+    }
+
+    /// Serves an operation without the checks of the door.
+    pub(crate) async fn execute_in(
+        &self,
+        mut operation: Operation,
+        ctx: &RequestContext,
+    ) -> Result<Answer, Fault> {
+        self.door.features().execute(&mut operation, ctx).await
+    }
+
+    /// Serves an operation of a caller who may do anything.
+    pub(crate) async fn enter(
+        &self,
+        operation: Operation,
+        ctx: RequestContext,
+    ) -> Result<Answer, Fault> {
+        self.door.serve(&open_rights(), Call::lone(operation, ctx)).await
+    }
+
+    /// Serves a run of such a caller. Returns the results in the groups in which they were ready.
+    pub(crate) async fn enter_run(&self, operations: Vec<Operation>) -> Vec<Vec<CallResult>> {
+        let (ctx, mut ready) = (RequestContext::client(None), Vec::new());
+        let call = |(index, operation)| Call { index, ..Call::lone(operation, ctx) };
+        let run = operations.into_iter().enumerate().map(call).collect();
+        self.door.serve_run(&open_rights(), run, &mut |results, _| ready.push(results)).await;
+        ready
     }
 
     pub(crate) async fn put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Fault> {
@@ -586,6 +634,14 @@ impl Node {
         let answer = self.get(get(key)).await.expect("a read");
         answer.entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
     }
+}
+
+/// Returns the rights of any caller of a cluster without access control.
+pub(crate) fn open_rights() -> Arc<Rights> {
+    let (fs, exec) = (Arc::new(FaultyFs::new(1)), Arc::new(VirtualExec::with_fast_disk()));
+    let access = Access::open(AccessParts::plain(fs, exec, "/".into()));
+    access.install(Some(v1::Policy { mode: v1::AccessMode::Open.into(), ..Default::default() }), 1);
+    Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap()
 }
 
 /// Returns a map in which `default` has this fence, or is open for 0.

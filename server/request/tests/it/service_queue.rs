@@ -109,7 +109,14 @@ impl Jobs {
             ..Default::default()
         };
         let wait = Operation::Queue(v1::QueueRequest { route: None, kind: Some(Kind::Wait(wait)) });
-        response_of(node.router.await_task(&wait, &RequestContext::client(None)).await.unwrap())
+        response_of(
+            node.door
+                .features()
+                .queues
+                .await_task(&wait, &RequestContext::client(None))
+                .await
+                .unwrap(),
+        )
     }
 
     async fn keys(&self) -> Vec<String> {

@@ -18,7 +18,7 @@ use coracle_proto::v1::queue_request::Kind;
 use coracle_raft::command::{Action, Entity, RequestId, Step};
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
-use coracle_server_request::feed::queues::Queues;
+use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;
 use coracle_server_security::access::{Access, AccessParts, Caller};
@@ -135,7 +135,7 @@ async fn a_route_into_another_ring_is_stale() {
         Operation::Scan(scan),
     ] {
         for ctx in [RequestContext::client(None), RequestContext::forwarded(1_000)] {
-            let refused = nodes.one.router.execute(operation.clone(), &ctx).await.unwrap_err();
+            let refused = nodes.one.execute_in(operation.clone(), &ctx).await.unwrap_err();
             assert_eq!(refused.reason, Reason::StaleRoute, "{operation:?}");
         }
     }
@@ -143,16 +143,12 @@ async fn a_route_into_another_ring_is_stale() {
     assert_eq!(changes.unwrap_err().reason, Reason::StaleRoute);
     assert_eq!(applied(&nodes, &[1]).await, before);
 
-    let (fs, exec) = (Arc::new(FaultyFs::new(1)), Arc::new(VirtualExec::with_fast_disk()));
-    let access = Access::open(AccessParts::plain(fs, exec, "/".into()));
-    access.install(Some(v1::Policy { mode: v1::AccessMode::Open.into(), ..Default::default() }), 1);
-    let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
-    let batches = |route| {
-        let operation = Some(Operation::Get(v1::GetRequest { route, ..get_user(&key) }));
-        let get = v1::PipelineRequest { operation, ..Default::default() };
-        nodes.one.router.batch_gets(&[get.clone(), get], &rights).len()
-    };
-    assert_eq!((batches(None), batches(route)), (1, 0));
+    let read = Operation::Get(v1::GetRequest { route, ..get_user(&key) });
+    for results in nodes.one.enter_run(vec![read; 2]).await {
+        assert!(
+            results.iter().all(|(_, it)| it.as_ref().unwrap_err().reason == Reason::StaleRoute)
+        );
+    }
     nodes.stop().await;
 }
 
@@ -176,7 +172,7 @@ async fn a_batch_over_two_rings_changes_nothing() {
     for (other, name) in [(add(&key_on(1), 1), "default"), (check, "rows")] {
         let request = Operation::Commit(batch(vec![count_user(&user), other]));
         for ctx in [RequestContext::client(None), RequestContext::forwarded(1_000)] {
-            let fault = nodes.one.router.execute(request.clone(), &ctx).await.unwrap_err();
+            let fault = nodes.one.execute_in(request.clone(), &ctx).await.unwrap_err();
             assert_eq!((fault.reason, fault.outcome), (Reason::CrossRing, Outcome::NotApplied));
             assert_eq!(fault.number(metadata::ITEM), Some(1));
             let both = format!("keyspace users-us in ring us and keyspace {name} in ring default");
@@ -197,7 +193,7 @@ async fn a_step_without_a_known_keyspace_goes_to_the_ring_of_its_batch() {
     for (ring, forwards) in [(0, 0), (US, 1)] {
         let request = v1::StepRequest { step: step.clone(), ring, ..Default::default() };
         let ctx = RequestContext::internal(TIMEOUT);
-        nodes.two.router.execute(Operation::Step(request), &ctx).await.unwrap();
+        nodes.two.execute_in(Operation::Step(request), &ctx).await.unwrap();
         assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), forwards);
     }
     nodes.stop().await;
@@ -245,7 +241,7 @@ async fn a_ring_has_its_own_queues() {
     let nodes = Nodes::start_with_rings().await;
     let (key, task) = (QueueKey::Due(1, 5).encode("jobs"), new_record("body".into(), 1));
     store(&nodes.two, "queues-us", key.into(), task.into()).await;
-    let queues = Queues::new(nodes.one.feed.peers.clone());
+    let queues = TaskCounts::new(nodes.one.feed.peers.clone());
     queues.round().await;
     let stats: Vec<_> = queues.stats().into_iter().map(|it| (it.ring, it.name, it.tasks)).collect();
     assert_eq!(stats, [("us".to_owned(), "jobs".to_owned(), 1)]);

@@ -150,10 +150,10 @@ async fn lost_link_makes_writes_unknown_and_reads_unavailable() {
     let key = key_on(4);
     nodes.net.cut.store(true, Ordering::SeqCst);
     let call = RequestContext::client(Some(Duration::from_millis(400)));
-    let write = nodes.one.router.execute(increment(&key, None), &call).await.unwrap_err();
+    let write = nodes.one.execute_in(increment(&key, None), &call).await.unwrap_err();
     assert_eq!(write.outcome, Outcome::Unknown, "{write}");
     let call = RequestContext::client(Some(Duration::from_millis(400)));
-    let read = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
+    let read = nodes.one.execute_in(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(read.code_name(), "Unavailable", "{read}");
     nodes.stop().await;
 }
@@ -173,7 +173,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
     let call = RequestContext { may_forward: false, ..RequestContext::client(None) };
-    let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
+    let fault = nodes.one.execute_in(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!((fault.reason, fault.number(metadata::SHARD)), (Reason::NotLeader, Some(3)));
     let request = v1::PipelineRequest {
         id: 1,
@@ -185,7 +185,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
     };
     let body = request.encode_to_vec().into();
     let from = nodes.two.router.node();
-    let answer = nodes.one.router.serve_forwarded(from, body).await.unwrap();
+    let answer = nodes.one.door.serve_forwarded(from, body).await.unwrap();
     let answer = v1::PipelineResponse::decode(answer).unwrap();
     let Some(Answer::Error(error)) = answer.result else { panic!("{answer:?}") };
     assert_eq!((answer.id, error.reason.as_str()), (1, "NOT_LEADER"));
@@ -193,7 +193,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
 
     // The error carries a leader hint once the map has one.
     nodes.one.map.observe_leader(coracle_proto::shard_map::ShardId(3), 1, nodes.two.router.node());
-    let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
+    let fault = nodes.one.execute_in(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(fault.text(metadata::LEADER_ADDR), Some("node-2:7400"));
     assert_eq!(fault.number(metadata::LEADER_NODE), Some(2));
     nodes.stop().await;
@@ -206,13 +206,12 @@ async fn every_hop_checks_required_features() {
     let newer = RequestContext::client(None).with_features(1 << 40);
     let key = key_on(3);
     // Act as a node that supports the feature.
-    let write = nodes.one.router.execute(Operation::Put(put(&key, "v")), &newer);
+    let write = nodes.one.execute_in(Operation::Put(put(&key, "v")), &newer);
     let fault = write.await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
     assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 1, "the other node refused");
     assert_eq!(nodes.two.value(&key).await, None);
-    let entering =
-        nodes.one.router.admit_and_execute(1, Some(Operation::Get(get(&key))), &newer).await;
+    let entering = nodes.one.enter(Operation::Get(get(&key)), newer).await;
     assert_eq!(entering.err().map(|fault| fault.reason), Some(Reason::Unsupported));
     let mut metadata = tonic::metadata::MetadataMap::new();
     for (needs, reason) in [("1024", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
@@ -446,8 +445,8 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
         let request =
             v1::PinVersionRequest { route, keyspace, version, until_ms, ..Default::default() };
         let call = RequestContext::internal(Duration::from_secs(20));
-        let router = nodes.one.router.clone();
-        async move { router.execute(Operation::PinVersion(request), &call).await }
+        let node = &nodes.one;
+        async move { node.execute_in(Operation::PinVersion(request), &call).await }
     };
     let read = |at_version| {
         let read = Some(v1::ReadOptions { at_version, ..Default::default() });
@@ -589,18 +588,11 @@ async fn state_dependent_error_reports_its_log_position() {
 #[tokio::test(start_paused = true)]
 async fn overload_is_refused_and_draining_node_serves() {
     let nodes = Nodes::start().await;
-    let ask = || {
-        let operation = Some(Operation::Get(get("k")));
-        let router = nodes.one.router.clone();
-        async move {
-            router.admit_and_execute(0, operation, &RequestContext::client(None)).await.map(|_| ())
-        }
-    };
+    let ask = || nodes.one.enter(Operation::Get(get("k")), RequestContext::client(None));
     ask().await.unwrap();
     let permit = nodes.one.router.admission().admit(64 << 20).unwrap();
-    let mut first = nodes.one.router.admission().admit(0).unwrap();
-    assert_eq!(first.charge(1).unwrap_err().reason, Reason::Overloaded);
-    drop((permit, first));
+    assert_eq!(ask().await.unwrap_err().reason, Reason::Overloaded);
+    drop(permit);
     ask().await.unwrap();
     nodes.one.draining.cancel();
     ask().await.unwrap();

@@ -86,7 +86,11 @@ async fn stream_with(
     }
     let ctx = RequestContext::from_metadata(&headers).unwrap();
     let exec: Arc<dyn Exec> = Arc::new(VirtualExec::default());
-    open(Scan::begin(node.router.clone(), request, ctx).await.unwrap(), &exec)
+    open(
+        Scan::begin(node.router.clone(), request, ctx).await.unwrap(),
+        node.door.features().holds.clone(),
+        &exec,
+    )
 }
 
 /// Reads one page on a stream of its own, as `scan_pages` does in Python.
@@ -146,7 +150,7 @@ async fn scans_of_one_shard_outlive_the_history_on_a_stream_and_on_a_pipeline() 
         let only_shard = Some(v1::Route { shard: 3, shard_epoch: 0 });
         let request = Operation::Scan(v1::ScanRequest { only_shard, resume_token, ..scan() });
         let ctx = RequestContext::client(None);
-        match one.router.admit_and_execute(0, Some(request), &ctx).await.unwrap().0 {
+        match one.enter(request, ctx).await.unwrap() {
             Answer::Scan(page) => page,
             other => panic!("{other:?}"),
         }

@@ -22,7 +22,7 @@ async fn open(
     request: v1::ScanRequest,
 ) -> Result<ScanStream, Fault> {
     let scan = Scan::begin(node.router.clone(), request, RequestContext::client(None)).await?;
-    Ok(coracle_server_request::scan::open(scan, exec))
+    Ok(coracle_server_request::scan::open(scan, node.door.features().holds.clone(), exec))
 }
 
 fn exec() -> Arc<dyn Exec> {

@@ -278,13 +278,15 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Counts further operations that run under this turn, such as the rest of a batch of gets.
-    /// Never waits; the queue's later operations wait instead.
-    pub fn add_operations(&mut self, operations: usize) {
+    /// Sets how many operations run under this turn, at least one. Never waits; the queue's later
+    /// operations wait instead.
+    pub fn set_operations(&mut self, operations: usize) {
         let Some(counted) = &mut self.counted else { return };
-        counted.operations += operations;
-        let mut state = counted.scheduler.state.lock();
-        state.queues.entry(counted.queue).or_default().running += operations;
+        let state = &mut *counted.scheduler.state.lock();
+        let queue = state.queues.entry(counted.queue).or_default();
+        queue.running += operations;
+        queue.running -= std::mem::replace(&mut counted.operations, operations);
+        state.waiting -= queue.start_waiting(state.cap);
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use coracle_server_base::net::Stream;
@@ -16,8 +16,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
+use super::frames::FrameFilter;
 use super::limiter::ConnectionSlot;
-use super::ping_delay::PingDelay;
+use super::stream_limit::StreamLimit;
 use crate::rpc::close_signal::CloseSignal;
 
 /// How long a closing connection waits for a moment without calls. Short, because shutdown waits
@@ -32,7 +33,8 @@ const RETIRED_AGE_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     close_signal: CloseSignal,
-    ping_delay: PingDelay,
+    frames: FrameFilter,
+    limit: StreamLimit,
     /// Set while the connection counts as unauthenticated.
     stranger: Option<(Stranger, Channel)>,
     /// Whether the HTTP/2 codec exists, which has then flushed its settings.
@@ -86,6 +88,7 @@ impl Drop for CallGuard {
 impl Connection {
     pub(super) fn new(
         stream: Box<dyn Stream>,
+        limit: StreamLimit,
         slot: ConnectionSlot,
         stranger: Option<(Stranger, Channel)>,
     ) -> (Connection, Closer) {
@@ -96,11 +99,25 @@ impl Connection {
             calls: CallCounter::default(),
             needs_primary: Arc::default(),
         };
-        let (ping_delay, _closed) = (PingDelay::new(close_signal.0.clone()), closed.drop_guard());
+        let (frames, _closed) = (FrameFilter::new(close_signal.0.clone()), closed.drop_guard());
         let (has_flushed, _slot) = (false, slot);
-        let connection =
-            Connection { stream, close_signal, ping_delay, stranger, has_flushed, _slot, _closed };
+        let connection = Connection {
+            stream,
+            close_signal,
+            frames,
+            limit,
+            stranger,
+            has_flushed,
+            _slot,
+            _closed,
+        };
         (connection, closer)
+    }
+
+    /// Waits until h2 may write.
+    fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_evicted(context)?;
+        self.limit.poll_send(&mut self.stream, context)
     }
 
     /// Fails once the connection is evicted. Reads and writes both call it, since a client can
@@ -175,8 +192,8 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_evicted(context)?;
-        let Connection { stream, ping_delay, .. } = &mut *self;
-        ping_delay.poll_read(Pin::new(stream), context, buffer)
+        let Connection { stream, frames, .. } = &mut *self;
+        frames.poll_read(Pin::new(stream), context, buffer)
     }
 }
 
@@ -186,12 +203,16 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_evicted(context)?;
+        ready!(self.poll_writable(context))?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
+    /// h2 flushes only whole frames, and does so after every event.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_evicted(context)?;
+        if self.frames.has_acknowledged && self.limit.announce(context) {
+            self.frames.settings_owed += 1;
+        }
+        ready!(self.poll_writable(context))?;
         self.has_flushed = true;
         Pin::new(&mut self.stream).poll_flush(context)
     }
@@ -206,7 +227,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_evicted(context)?;
+        ready!(self.poll_writable(context))?;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 

@@ -19,12 +19,12 @@ use tokio_util::io::InspectReader;
 use tonic::transport::Server;
 
 /// Open calls of a connection, as many as a pipeline has operations. Further ones wait in the
-/// client.
-const STREAMS_MAX: u32 = PIPELINE_IN_FLIGHT_MAX as u32;
+/// client. A saturated node lowers it (see `stream_limit`).
+pub(super) const STREAMS_MAX: usize = PIPELINE_IN_FLIGHT_MAX;
 /// Calls that their client has cancelled before the node has begun them, as happens when timeouts
 /// pass during a stall. Beyond, h2 closes the connection. But the node begins all calls after each
 /// turn of reading (see [`in_turns`]), and one turn cannot read so many.
-const CANCELLED_STREAMS_MAX: usize = 8 * STREAMS_MAX as usize;
+const CANCELLED_STREAMS_MAX: usize = 8 * STREAMS_MAX;
 /// Streams that the node resets for an error: no limit. h2 counts them over a connection's life,
 /// and includes the late frames of refused uploads, so any limit would close healthy connections.
 const ERROR_RESETS_MAX: Option<usize> = None;
@@ -50,7 +50,7 @@ const BYTES_PER_OPERATION: usize = 1 << 10;
 /// Returns a server with these limits.
 pub(super) fn server() -> Server {
     Server::builder()
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(STREAMS_MAX as u32)
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_STREAMS_MAX))
         .http2_max_local_error_reset_streams(ERROR_RESETS_MAX)
         .http2_max_header_list_size(HEADERS_BYTES_MAX)

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::extract::Request as HttpRequest;
 use axum::middleware::{Next, from_fn};
+use coracle_raft::lease::Timing;
 use coracle_server_base::net::{Net, RealNet};
 use coracle_storage_env::RealFs;
 use coracle_storage_env::exec::RealExec;
@@ -140,13 +141,65 @@ async fn stalled_stream_does_not_block_its_connection() {
     stalled.abort();
 }
 
+#[tokio::test]
+async fn a_saturated_node_holds_calls_back_in_their_client_until_it_has_room() {
+    let server = server(8, None, Duration::ZERO).await;
+    let admission = Admission::new(4_000, 100, CancellationToken::new());
+    server.handle.follow_window(&admission);
+    let (begun, ends) = (server.calls.clone(), Arc::new(tokio::sync::Semaphore::new(0)));
+    let waiting = ends.clone();
+    server.handle.set_routes(Handler::new(move |_| {
+        let waiting = waiting.clone();
+        begun.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async move {
+            waiting.acquire().await.unwrap().forget();
+            Ok(tonic::Status::ok("").into_http())
+        })
+    }));
+    let (channel, mut calls) = (server.channel(), tokio::task::JoinSet::new());
+    let mut send = |count: usize, method: &str| {
+        for _ in 0..count {
+            let request = Request::post(format!("/coracle.v1.{method}"));
+            let (request, mut channel) =
+                (request.body(Default::default()).unwrap(), channel.clone());
+            calls.spawn(async move {
+                std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+                channel.call(request).await.unwrap().status()
+            });
+        }
+    };
+    let settles_at = async |count: usize| {
+        until("the calls begin", || server.calls.load(Ordering::Relaxed) >= count).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert_eq!(server.calls.load(Ordering::Relaxed), count);
+    };
+    send(200, "KvService/Get");
+    settles_at(200).await;
+    let demand = (0..1_000).map(|_| admission.admit(0).unwrap()).collect::<Vec<_>>();
+    admission.follow_load(Duration::from_millis(20), Timing::default());
+    assert_eq!(admission.window(), Some(128));
+    ends.add_permits(100);
+    settles_at(200).await;
+    // Waits come on top of the window, even if they fill it.
+    send(50, "QueueService/Wait");
+    settles_at(250).await;
+    send(300, "KvService/Get");
+    settles_at(250 + 28).await;
+    drop(demand);
+    (0..20).for_each(|_| admission.follow_load(Duration::ZERO, Timing::default()));
+    settles_at(550).await;
+    ends.add_permits(450);
+    assert!(timeout(LONG, calls.join_all()).await.unwrap().iter().all(|it| it.is_success()));
+}
+
 /// Serves one connection without a listener.
 fn spawn_serve(stream: Box<dyn Stream>, handler: Handler) {
     let slot = ConnectionLimiter::new(1, Arc::new(RealFs)).try_acquire().unwrap();
     let (address, stranger, age, closing) = Default::default();
     let (_, retired) = watch::channel(false);
     let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing, retired };
-    let routes = Arc::new(ArcSwap::from_pointee(handler));
+    let current = Arc::new(ArcSwap::from_pointee(handler));
+    let routes = SharedRoutes { current, admission: NodeAdmission::default() };
     tokio::spawn(serve(stream, Channel::plain(), admitted, routes));
 }
 

@@ -75,15 +75,12 @@ fn puts(ids: &[u64], value_bytes: usize) -> Vec<u8> {
 
 /// Returns the ids of a message's operations, and whether they were refused.
 fn ids(arrival: Option<Result<Arrival, Fault>>) -> (Vec<u64>, bool) {
-    let refused = |response: v1::PipelineResponse| {
-        let Some(Answer::Error(error)) = response.result else { panic!("{response:?}") };
-        let fault = Fault::from_pipeline(&error);
-        assert_eq!((fault.reason, fault.outcome), (Reason::Overloaded, Outcome::NotApplied));
-        response.id
-    };
     match arrival.unwrap().unwrap() {
         Arrival::Requests(batch) => (batch.requests.iter().map(|it| it.id).collect(), false),
-        Arrival::Refused(refusals) => (refusals.into_iter().map(refused).collect(), true),
+        Arrival::Refused(requests, fault) => {
+            assert_eq!((fault.reason, fault.outcome), (Reason::Overloaded, Outcome::NotApplied));
+            (requests.iter().map(|it| it.id).collect(), true)
+        }
     }
 }
 

@@ -30,6 +30,7 @@ use crate::call::context::RequestContext;
 use crate::feed::peers::FeedPeers;
 use crate::feed::subscriptions::{NAME_BYTES_MAX, keyspace_of};
 use crate::feed::walk;
+use crate::write::Writes;
 
 /// Time for which a change waits, and no cursor passes it, before that is reported. It outlasts the
 /// default attempts at a change that fails. A longer `ack_timeout` replaces it.
@@ -276,7 +277,8 @@ impl Records {
         let keyspace = store.name.clone();
         let write =
             Operation::Write(v1::WriteRequest { keyspace, operations, ..Default::default() });
-        let answer = peers.router().execute(write, &RequestContext::internal(READ_TIMEOUT)).await?;
+        let answer =
+            peers.router().execute(&Writes, write, &RequestContext::internal(READ_TIMEOUT)).await?;
         Ok(matches!(answer, Answer::Write(v1::WriteResponse { applied: true, .. })))
     }
 

@@ -96,7 +96,7 @@ async fn a_cancelled_operation_passes_its_turn_on() {
 async fn a_batch_counts_all_its_operations() {
     let scheduler = capped(10);
     let mut batch = scheduler.try_turn(GREEDY).unwrap();
-    batch.add_operations(6);
+    batch.set_operations(7);
     assert_eq!(fill(&scheduler, GREEDY).len(), 3);
     drop(batch);
     assert_empty(&scheduler);

@@ -6,51 +6,53 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::call::context::RequestContext;
-use coracle_server_request::entry::authorize::{
-    audit, charge, check_grants, is_audited, keyspace_name,
-};
-use coracle_server_request::route::Router;
 use coracle_server_security::access::{Caller, DataResult, Rights};
 use coracle_server_security::limit::Turn;
+
+use super::Door;
+use super::audit::{audit, is_audited};
+use super::grants::{check_grants, keyspace_name};
+use super::pass::Pass;
+use crate::call::Call;
+use crate::call::context::RequestContext;
+use crate::call::error::mismatched;
 
 /// Longest pause of a stream that is over its rate limit. After a longer silence a client would
 /// take the node for dead, so the stream ends with `RATE_LIMITED`, and its token resumes it.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The access checks of one stream.
-pub(super) struct StreamGuard {
+pub struct StreamGuard {
     caller: Caller,
     operation: Operation,
     keyspace: u32,
     /// Whether a rule audited the stream at its latest check.
     was_audited: AtomicBool,
     /// The context under which the stream runs.
-    pub(super) ctx: RequestContext,
+    pub ctx: RequestContext,
 }
 
-impl StreamGuard {
-    /// Authorizes, charges and audits the request of a stream, which has `bytes`.
-    pub(super) async fn open(
-        router: &Router,
-        caller: Caller,
-        (operation, bytes): (Operation, u64),
-        ctx: RequestContext,
-    ) -> Result<StreamGuard, Fault> {
+impl Door {
+    /// Admits the request that opens a stream. It counts as load only until it is admitted.
+    pub async fn open_stream(&self, caller: Caller, call: Call) -> Result<StreamGuard, Fault> {
         let rights = caller.rights()?;
-        let keyspace = router.authorize(&rights, &operation, &ctx).await?;
-        let keyspace = keyspace.expect("scans, delete-ranges and waits have a keyspace");
-        charge(&rights, &operation, keyspace, bytes)?;
-        let (ctx, was_audited) = (ctx.authorized_for(&rights, keyspace), AtomicBool::new(false));
-        let guard = StreamGuard { caller, operation, keyspace, was_audited, ctx };
+        let (mut pass, mut run) = (Pass::new(self.router().admission(), Some(&rights)), vec![call]);
+        pass.is_stream = true;
+        self.admit(&mut pass, &mut run).await?;
+        pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
+        let (Call { operation, ctx, .. }, keyspace) =
+            run.pop().zip(pass.keyspace).ok_or_else(mismatched)?;
+        let guard = StreamGuard { caller, operation, keyspace, was_audited: false.into(), ctx };
         guard.audit_once(&rights);
         Ok(guard)
     }
+}
 
+impl StreamGuard {
     /// Waits until the next part may be built. The turn lasts while it is built.
-    pub(super) async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
+    pub async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
         let mut rights = self.caller.rights()?;
-        // `open` has just admitted the first part, and every call must make progress.
+        // The door has just admitted the first part, and every call must make progress.
         if !is_first {
             self.pay_debt(&rights).await?;
             rights = self.caller.rights()?;
@@ -64,13 +66,13 @@ impl StreamGuard {
     }
 
     /// Checks that the caller's credential and grants still allow the stream.
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub fn check(&self) -> Result<(), Fault> {
         let rights = self.caller.rights()?;
         self.check_rights(&rights)
     }
 
     /// Returns the time until the stream is within its rate limits again.
-    pub(super) fn debt(&self) -> Result<Duration, Fault> {
+    pub fn debt(&self) -> Result<Duration, Fault> {
         Ok(self.caller.rights()?.account().debt(self.keyspace))
     }
 
@@ -109,8 +111,8 @@ impl StreamGuard {
         }
     }
 
-    /// Charges a part of `bytes`. `open` has charged the first one's operation.
-    pub(super) fn after_part(&self, is_first: bool, bytes: u64) {
+    /// Charges a part of `bytes`. The door has charged the first one's operation.
+    pub fn after_part(&self, is_first: bool, bytes: u64) {
         if let Ok(rights) = self.caller.rights() {
             rights.charge_response(self.keyspace, (u64::from(!is_first), bytes));
         }

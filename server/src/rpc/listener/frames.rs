@@ -1,5 +1,9 @@
-//! Delays a closing connection's PING acknowledgement, so that the calls sent with it are served.
+//! Filters two kinds of acknowledgement out of a client's HTTP/2 frames, before h2 reads them.
 //!
+//! That of a SETTINGS frame from `stream_limit` becomes a frame of an unknown type. h2 ignores
+//! those, and would take the acknowledgement for a protocol error.
+//!
+//! That of a closing connection's PING is delayed, so that the calls sent with it are served.
 //! A graceful close sends GOAWAY and a PING, and h2 ignores streams that start after the
 //! acknowledgement. gRPC's C core (Python, C++, Ruby) writes that acknowledgement *before* the calls
 //! that it has already started. h2 takes their WINDOW_UPDATE for a protocol error and aborts the
@@ -24,9 +28,13 @@ const HEADER_BYTES: usize = 9;
 /// Header of a PING acknowledgement: length 8, type 6, flag ACK, stream 0.
 const ACK_HEADER: [u8; HEADER_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0];
 const ACK_BYTES: usize = HEADER_BYTES + 8;
+/// The start of an empty SETTINGS frame: length 0, type 4. Its flag may come with the next read.
+const EMPTY_SETTINGS: [u8; 4] = [0, 0, 0, 4];
+/// A type of frame that is reserved for experiments.
+const UNKNOWN_TYPE: u8 = 0xff;
 
 /// A filter on the HTTP/2 frames that a client sends.
-pub(super) struct PingDelay {
+pub(super) struct FrameFilter {
     closing: CancellationToken,
     /// Bytes until the next frame's header.
     payload_left: usize,
@@ -35,13 +43,25 @@ pub(super) struct PingDelay {
     held: Option<([u8; ACK_BYTES], Pin<Box<Sleep>>)>,
     /// An acknowledgement that is due. A short buffer takes it in parts.
     released: Cursor<Vec<u8>>,
+    /// Whether the client has acknowledged h2's own settings. Until then, no others may be sent.
+    pub(super) has_acknowledged: bool,
+    /// The further SETTINGS frames that it has yet to acknowledge.
+    pub(super) settings_owed: usize,
 }
 
-impl PingDelay {
-    /// Creates a filter that changes nothing until `closing` is cancelled.
-    pub(super) fn new(closing: CancellationToken) -> PingDelay {
+impl FrameFilter {
+    /// Creates a filter that delays nothing until `closing` is cancelled.
+    pub(super) fn new(closing: CancellationToken) -> FrameFilter {
         let (header, released) = (Vec::new(), Cursor::default());
-        PingDelay { closing, payload_left: PREFACE_BYTES, header, held: None, released }
+        FrameFilter {
+            closing,
+            payload_left: PREFACE_BYTES,
+            header,
+            held: None,
+            released,
+            has_acknowledged: false,
+            settings_owed: 0,
+        }
     }
 
     /// Reads from `stream`. Returns a held acknowledgement between two frames, once it is due and
@@ -87,10 +107,13 @@ impl PingDelay {
                 bytes.copy_within(at + ACK_BYTES..end, at);
                 end -= ACK_BYTES;
             } else {
-                let taken = (HEADER_BYTES - self.header.len()).min(end - at);
-                self.header.extend_from_slice(&bytes[at..at + taken]);
-                at += taken;
-                if let [high, middle, low, _, _, _, _, _, _] = self.header[..] {
+                self.header.push(bytes[at]);
+                if self.settings_owed > 0 && self.header == EMPTY_SETTINGS {
+                    (bytes[at], self.settings_owed) = (UNKNOWN_TYPE, self.settings_owed - 1);
+                }
+                at += 1;
+                if let [high, middle, low, _, flags, _, _, _, _] = self.header[..] {
+                    self.has_acknowledged |= self.header.starts_with(&EMPTY_SETTINGS) && flags == 1;
                     self.payload_left = u32::from_be_bytes([0, high, middle, low]) as usize;
                     self.header.clear();
                 }
@@ -120,7 +143,7 @@ mod tests {
         let input = [&before[..], &ack, &data].concat();
         for is_closing in [false, true] {
             for cut in 0..=input.len() {
-                let mut filter = PingDelay::new(CancellationToken::new());
+                let mut filter = FrameFilter::new(CancellationToken::new());
                 if is_closing {
                     filter.closing.cancel();
                 }
@@ -135,6 +158,23 @@ mod tests {
                     false => assert_eq!(output, input, "cut at {cut}"),
                 }
             }
+        }
+    }
+
+    #[test]
+    fn only_owed_acknowledgements_of_settings_are_hidden_wherever_reads_end() {
+        let frame = |kind, flags| [0, 0, 0, kind, flags, 0, 0, 0, 0];
+        for cut in 0..=2 * HEADER_BYTES {
+            let mut filter = FrameFilter::new(CancellationToken::new());
+            filter.filter(&mut [&[b'P'; PREFACE_BYTES][..], &frame(4, 0)].concat());
+            assert!(!filter.has_acknowledged, "those were the client's own settings");
+            filter.filter(&mut frame(4, 1));
+            assert!(filter.has_acknowledged);
+            filter.settings_owed = 1;
+            let mut input = [frame(4, 1), frame(4, 0)].concat();
+            let (first, second) = input.split_at_mut(cut);
+            assert_eq!(filter.filter(first) + filter.filter(second), 2 * HEADER_BYTES);
+            assert_eq!(input, [frame(UNKNOWN_TYPE, 1), frame(4, 0)].concat(), "cut at {cut}");
         }
     }
 }

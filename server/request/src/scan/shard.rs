@@ -1,0 +1,125 @@
+//! Serves a scan's requests to one shard: a page, or a version to fix with its first page.
+
+use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::ShardMap;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{limits, v1};
+use coracle_raft::types::Position;
+use coracle_server_base::metrics::Stage;
+use tokio::time::Instant;
+
+use super::page::{self, FixSpec, Page, PageSpec};
+use crate::call::context::Origin;
+use crate::call::error::{ServeError, mismatched};
+use crate::call::trace::TraceStep;
+use crate::route::feature::{Feature, Replica};
+use crate::route::keyspaces::open_keyspace;
+use crate::route::place::{Place, ServedBy};
+
+/// The pages of single shards.
+pub(crate) struct Pages;
+
+impl Feature for Pages {
+    type Work = PageSpec;
+
+    fn resolve(
+        &self,
+        map: &ShardMap,
+        operation: &Operation,
+        origin: Origin,
+    ) -> Result<(Place, Self::Work), Fault> {
+        let Operation::Scan(request) = operation else { return Err(mismatched()) };
+        limits::check_scan(request)?;
+        let keyspace = open_keyspace(map, &request.keyspace, origin)?;
+        let spec = PageSpec::new(map, keyspace, request)?;
+        let place = match (spec.entity(keyspace), request.only_shard.filter(|it| it.shard != 0)) {
+            (Some(entity), route) => Place::of_key(map, keyspace, &entity, route),
+            (None, _) if keyspace.id == SYSTEM_KEYSPACE => Place::of_key(map, keyspace, b"", None),
+            (None, Some(route)) => Place::of_shard(route, keyspace.id, Some(keyspace.ring)),
+            (None, None) => {
+                let message =
+                    "a page covers one shard: specify the shard, or a range within one entity";
+                return Err(Fault::invalid("only_shard", message));
+            }
+        };
+        Ok((Place { served_by: ServedBy::FreshReplica, is_one_entity: false, ..place }, spec))
+    }
+
+    async fn serve(&self, mut at: Replica<'_>, spec: PageSpec) -> Result<Answer, Fault> {
+        let (began, Place { epoch, position, .. }) = (Instant::now(), at.place);
+        at.check_keyspace()?;
+        let read = page::read_page(&at.group, &spec, None, epoch, position, at.ctx.deadline).await;
+        let (page, read_at) = read.map_err(|error| at.fault(explain(Some(&spec), error)))?;
+        let served = end_read(&mut at, Some(&page), read_at, began)?;
+        Ok(Answer::Scan(spec.response(page, served)))
+    }
+}
+
+/// The versions that single shards fix.
+pub(crate) struct Fixes;
+
+impl Feature for Fixes {
+    type Work = FixSpec;
+
+    fn resolve(
+        &self,
+        map: &ShardMap,
+        operation: &Operation,
+        origin: Origin,
+    ) -> Result<(Place, Self::Work), Fault> {
+        let Operation::FixVersion(request) = operation else { return Err(mismatched()) };
+        let route = request.route.unwrap_or_default();
+        if route.shard == 0 {
+            return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
+        }
+        let (keyspace, ring, page) = match request.page.as_deref() {
+            Some(page) => {
+                limits::check_scan(page)?;
+                let keyspace = open_keyspace(map, &page.keyspace, origin)?;
+                keyspace.check_version(request.version)?;
+                (keyspace.id, Some(keyspace.ring), Some(PageSpec::new(map, keyspace, page)?))
+            }
+            // Never sent to the meta group.
+            None => (DEFAULT_KEYSPACE, None, None),
+        };
+        let place = Place { served_by: ServedBy::Relay, ..Place::of_shard(route, keyspace, ring) };
+        Ok((place, FixSpec { version: request.version, proposed: request.from, page }))
+    }
+
+    async fn serve(&self, mut at: Replica<'_>, spec: FixSpec) -> Result<Answer, Fault> {
+        let began = Instant::now();
+        at.check_keyspace()?;
+        let fixed = page::fix_version(&at.group, &spec, at.place.epoch, at.ctx.deadline).await;
+        let (fixed, page, read_at) =
+            fixed.map_err(|error| at.fault(explain(spec.page.as_ref(), error)))?;
+        let served = end_read(&mut at, page.as_ref(), read_at, began)?;
+        let page = spec.page.zip(page).map(|(spec, page)| Box::new(spec.response(page, served)));
+        Ok(Answer::FixVersion(v1::FixVersionResponse { served: Some(served), page, ..fixed }))
+    }
+}
+
+/// Counts a read, unless the replica has applied its keyspace's deletion meanwhile.
+fn end_read(
+    at: &mut Replica<'_>,
+    page: Option<&Page>,
+    read_at: Position,
+    began: Instant,
+) -> Result<v1::Served, Fault> {
+    at.check_keyspace()?;
+    if let Some(page) = page {
+        at.router.parts.loads.count(at.place.shard, PageSpec::load_keys(page), 0);
+    }
+    at.router.stages.observe(Stage::Read, began.elapsed());
+    at.trace.add(TraceStep::Read, began.elapsed());
+    Ok(at.router.served(&at.group, read_at, at.group.leads()))
+}
+
+/// Says why a scan in progress has lost its version.
+fn explain(page: Option<&PageSpec>, error: ServeError) -> ServeError {
+    match (error, page.filter(|page| !page.token().last_key.is_empty())) {
+        (ServeError::VersionGone { oldest }, Some(_)) => crate::holds::scans::gone(oldest).into(),
+        (error, _) => error,
+    }
+}
