@@ -31,7 +31,7 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// Longest message that needs no reservation, so that uploads keep out no probe and no command.
 /// Like its headers, it is a fixed cost of the call. It is also the limit of calls that need no
 /// credential.
-const SMALL_BYTES_MAX: usize = 16 << 10;
+pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Divisor for the share of the byte budget that uploads leave to small requests.
 const SPARE_DIVISOR: u64 = 8;
 /// An upload has stalled once [`PROGRESS_BYTES`] take longer than this.
@@ -107,6 +107,11 @@ impl Upload {
         upload.ok_or_else(|| Fault::new(Reason::Internal, "the request's bytes are not counted"))
     }
 
+    /// Allows only small messages from now on, as for a call without a caller.
+    pub(super) fn expect_small(&mut self) {
+        self.has_caller = false;
+    }
+
     /// Reads the next message's prefix, and returns its length; `None` at the end of the request.
     pub(super) async fn begin(&mut self) -> Result<Option<usize>, Fault> {
         let length = self.peek_length().await?;
@@ -171,6 +176,11 @@ impl Upload {
         }
         let chunk = self.take(*left).await?;
         *left -= chunk.len();
+        // tonic would decode the message, which can take a hundred times its bytes, and keep it until
+        // the request ends. Only reflection has several, and it needs no caller.
+        if *left == 0 && self.has_caller && self.fill().await? {
+            return Err(Fault::invalid("request", "the call has a second message: send only one"));
+        }
         Ok(Some(chunk))
     }
 

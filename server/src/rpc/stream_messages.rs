@@ -42,13 +42,16 @@ pub(super) enum Arrival {
 /// A body among a response's extensions, which must be `Clone` and `Sync`.
 type Handover = Arc<Mutex<Option<Body>>>;
 
-/// Returns the messages of a request. They end after an error.
+/// Returns the messages of a watch, which end after an error. Only the first may be large, because
+/// nothing reads the others while the watch's reader stalls, and their room could not give way.
 pub(super) fn requests<T: Message + Default + 'static>(
     upload: Upload,
 ) -> BoxStream<'static, Result<T, Fault>> {
     let next = |mut upload: Upload| async move {
         let Some(length) = upload.begin().await? else { return Ok(None) };
-        Ok(Some((decode(upload.gather(length).await?)?, upload)))
+        let message = decode(upload.gather(length).await?)?;
+        upload.expect_small();
+        Ok(Some((message, upload)))
     };
     stream::try_unfold(upload, next).boxed()
 }

@@ -5,7 +5,6 @@
 use coracle_proto::reason::Outcome;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Build;
 use futures_util::{FutureExt, StreamExt};
 use prost::Message;
@@ -196,5 +195,19 @@ async fn a_malformed_message_ends_a_pipeline() {
         drop(sender);
         let got: Vec<_> = arrivals(upload).map(|it| it.err().map(|it| it.reason)).collect().await;
         assert_eq!(got, [Some(reason)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tonic_gets_a_whole_message_only_once_its_request_has_ended() {
+    let (_, budget) = start();
+    for (rest, ends_well) in [(vec![], true), (vec![0], false)] {
+        let (sender, upload) = upload(&budget);
+        let mut body = upload.into_body();
+        sender.send([prefix(3), vec![1, 2, 3]].concat()).unwrap();
+        assert!(body.frame().now_or_never().is_none());
+        sender.send(rest).unwrap();
+        drop(sender);
+        assert_eq!(body.frame().await.unwrap().is_ok(), ends_well);
     }
 }
