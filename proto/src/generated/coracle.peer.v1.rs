@@ -24,20 +24,16 @@ pub struct KnownNode {
     /// 0 unless learned from the node itself.
     #[prost(uint64, tag = "7")]
     pub incarnation: u64,
-    /// The software version of this start, such as 0.2.0. Release 0.1.0 neither sends nor relays it,
-    /// so empty means 0.1.0 if the node describes itself, and otherwise unknown.
+    /// The software version of this start, such as 0.7.0; empty if unknown.
     #[prost(string, tag = "8")]
     pub version: ::prost::alloc::string::String,
-    /// The newest version of formats that the program of this start knows; 0 means 1. Release 0.1.0
-    /// neither sends nor relays it.
+    /// The newest version of formats that the program of this start knows; 0 if unknown.
     #[prost(uint32, tag = "9")]
     pub newest_version: u32,
-    /// The region that the node names. Empty if it names none, or if that is unknown: releases up to
-    /// 0.2 do not relay it.
+    /// The region that the node names. Empty if it names none, or if that is unknown.
     #[prost(string, tag = "10")]
     pub region: ::prost::alloc::string::String,
-    /// Whole cores that the node can count on, at least 1. Releases up to 0.3 neither send nor relay
-    /// it, so 0 means unknown.
+    /// Whole cores that the node can count on, at least 1; 0 if unknown.
     #[prost(uint32, tag = "11")]
     pub cores: u32,
 }
@@ -102,7 +98,7 @@ pub struct Hello {
     #[prost(bool, tag = "21")]
     pub copied: bool,
     /// The sender only wants the receiver's Hello, to learn its version and cluster. The receiver
-    /// records nothing and closes the connection. `refused` is set too, so that 0.1.0 does the same.
+    /// records nothing and closes the connection. `refused` is set too.
     #[prost(bool, tag = "22")]
     pub inquiry: bool,
     /// Time after acknowledging a leader in which the sender grants no vote. 0 stands for the default.
@@ -176,8 +172,7 @@ pub struct NodeFacts {
     /// is being spared because its disk is nearly full.
     #[prost(uint64, repeated, tag = "7")]
     pub stalled: ::prost::alloc::vec::Vec<u64>,
-    /// The sender's monotonic clock in milliseconds, for the receiver to return. Absent up to release
-    /// 0.2.
+    /// The sender's monotonic clock in milliseconds, for the receiver to return.
     #[prost(uint64, optional, tag = "8")]
     pub stamp_ms: ::core::option::Option<u64>,
     /// The latest stamps that the sender received, of at most 16 nodes.
@@ -186,8 +181,7 @@ pub struct NodeFacts {
     /// The known nodes to which the sender has no working link in both directions.
     #[prost(uint64, repeated, tag = "10")]
     pub unreached: ::prost::alloc::vec::Vec<u64>,
-    /// Whether `unreached` is filled in. Only requests on the control connection have it, and none up
-    /// to release 0.3.
+    /// Whether `unreached` is filled in. Only requests on the control connection have it.
     #[prost(bool, tag = "11")]
     pub lists_unreached: bool,
 }
@@ -878,8 +872,8 @@ pub struct DeltaChain {
     /// Size of the deltas since a base was last completed.
     #[prost(uint64, tag = "6")]
     pub bytes: u64,
-    /// The coracle.v1.Losses.lost_before that the gaps account for. Only release 0.3.0 sets it, whose
-    /// chains outlast a recovery.
+    /// The coracle.v1.Losses.lost_before that the gaps account for. Only a stored chain that has
+    /// outlasted a recovery has it; no node sets it.
     #[prost(uint64, tag = "7")]
     pub lost_before: u64,
 }
@@ -1261,10 +1255,10 @@ pub struct NodeReport {
     /// See KnownNode.cores.
     #[prost(uint32, tag = "19")]
     pub cores: u32,
-    /// Absent if no replica is busy, and up to release 0.3.
+    /// Absent if no replica is busy.
     #[prost(message, optional, tag = "20")]
     pub work: ::core::option::Option<NodeWork>,
-    /// The replicas that cannot catch up for lack of disk space. Empty up to release 0.5.
+    /// The replicas that cannot catch up for lack of disk space.
     #[prost(message, repeated, tag = "21")]
     pub stuck: ::prost::alloc::vec::Vec<StuckReplica>,
     /// Whether it measures over 20 ms to most nodes of its region. False without a layout.
@@ -1629,8 +1623,7 @@ pub struct Operations {
     #[prost(uint64, tag = "9")]
     pub split_load: u64,
     /// Shards created at init plus manual splits since. Automatic merges never go below this number. 0
-    /// means unknown. 2^32 is added if init chose the count. Release 0.3 keeps that sum, and neither
-    /// merges shards nor splits them for its nodes then.
+    /// means unknown. 2^32 is added if init chose the count.
     #[prost(uint64, tag = "10")]
     pub shards_asked: u64,
     /// See coracle.v1.Balancing; absent means the default.
@@ -1745,7 +1738,7 @@ pub struct LeavingReplica {
     pub merge: u64,
 }
 /// A request of the change feed, in Forward.body. No coracle.v1.PipelineRequest has these field
-/// numbers, so the first two bytes tell the two apart, and an older node answers UNSUPPORTED.
+/// numbers, so the first two bytes tell the two apart.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedRequest {
     /// With a poll: the ranges whose pages a small answer should bring. Their cursors are ignored.
@@ -1853,7 +1846,7 @@ pub struct ChangesRequest {
     /// The sender's timeout in milliseconds.
     #[prost(uint64, tag = "9")]
     pub timeout_ms: u64,
-    /// Only changes up to this version; 0 for no limit. Releases before 0.6.0 ignore it.
+    /// Only changes up to this version; 0 for no limit.
     #[prost(uint64, tag = "10")]
     pub upto: u64,
 }
@@ -1898,11 +1891,10 @@ pub struct PollRequest {
     #[prost(uint64, tag = "5")]
     pub fix_below: u64,
     /// If set, only these keys are reported, and a poll that waits makes the sender's previous one
-    /// answer. Releases before 0.5.0 ignore it.
+    /// answer.
     #[prost(message, optional, tag = "6")]
     pub ranges: ::core::option::Option<KeyRanges>,
-    /// If set, there are no cursors, and the receiver reads the subscriptions. Releases before 0.5.0
-    /// ignore it.
+    /// If set, there are no cursors, and the receiver reads the subscriptions.
     #[prost(message, optional, tag = "7")]
     pub subscriptions: ::core::option::Option<SubscriptionsRequest>,
 }

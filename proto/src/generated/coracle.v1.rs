@@ -434,8 +434,8 @@ pub struct OperationResult {
     #[prost(bool, tag = "4")]
     pub value_left_out: bool,
     /// For an increment of an applied Write: its key's expiry after the batch, as in Entry. 0 if the key
-    /// does not expire or the batch deleted it. Also 0 in a CommitResponse, before release 0.6.0, and
-    /// if a late retry finds the write outside the keyspace's history.
+    /// does not expire or the batch deleted it. Also 0 in a CommitResponse, and if a late retry
+    /// finds the write outside the keyspace's history.
     #[prost(uint64, tag = "5")]
     pub expires_at_ms: u64,
 }
@@ -541,7 +541,7 @@ pub struct CommitResponse {
     #[prost(uint64, tag = "5")]
     pub failed_at: u64,
     /// The index of one item for each entity that other batches want too. A batch is cheapest if such
-    /// an entity is its home. Empty if the batch has met no rival, and before release 0.6.0.
+    /// an entity is its home. Empty if the batch has met no rival.
     #[prost(uint32, repeated, tag = "6")]
     pub busy_items: ::prost::alloc::vec::Vec<u32>,
 }
@@ -1220,16 +1220,15 @@ pub struct FailedChange {
     /// The change's version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The whole change. Absent if the task would exceed 1 MiB, or a member of 0.2.0 has pushed it.
+    /// The whole change. Absent if the task would exceed 1 MiB, or was stored without it.
     #[prost(message, optional, tag = "4")]
     pub change: ::core::option::Option<Change>,
 }
 /// A task: a value in the keyspace "queues", whose entity rule is the delimiter "/". Its key is
 /// NAME/due/TIME/ID or NAME/dead/ID. TIME is in milliseconds since 1970, as 16 decimal digits; ID is
 /// 32 hexadecimal digits, and unique in its queue. Move or delete the key only by if_version.
-/// Two more keys have empty values: NAME/created, without which a queue that has no tasks
-/// refuses pushes, and
-/// NAME/sweep, with a TTL of 60 s, which only workers before release 0.6.0 write.
+/// One more key has an empty value: NAME/created, without which a queue that has no tasks refuses
+/// pushes. Nodes and workers ignore a stored key NAME/sweep.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaskRecord {
     /// At most 64 KiB, except for a FailedChange.
@@ -1539,6 +1538,7 @@ pub mod kv_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1862,6 +1862,7 @@ pub mod kv_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with KvServiceServer.
@@ -2488,6 +2489,7 @@ pub mod feed_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2640,6 +2642,7 @@ pub mod feed_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with FeedServiceServer.
@@ -2891,6 +2894,7 @@ pub mod queue_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -3123,6 +3127,7 @@ pub mod queue_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with QueueServiceServer.
@@ -4106,6 +4111,7 @@ pub mod cluster_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4350,6 +4356,7 @@ pub mod cluster_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
@@ -4997,6 +5004,7 @@ pub mod import_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5148,6 +5156,7 @@ pub mod import_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ImportServiceServer.
@@ -5434,7 +5443,6 @@ pub struct InitResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeStatusRequest {
     /// A member to ask over the peer transport, for callers that cannot reach it; 0 means this node.
-    /// Nodes before 0.6.0 ignore this, so check the id in the response.
     #[prost(uint64, tag = "1")]
     pub node: u64,
 }
@@ -5665,7 +5673,7 @@ pub struct PeerStatus {
     /// Whether it announced its stop, and has not started again since.
     #[prost(bool, tag = "6")]
     pub stopping: bool,
-    /// Whether it has a connection to this node that it dialled. Always false up to release 0.2.
+    /// Whether it has a connection to this node that it dialled.
     #[prost(bool, tag = "7")]
     pub dials_in: bool,
     /// The lowest recent round trip to it in microseconds; 0 if none was measured.
@@ -5677,11 +5685,10 @@ pub struct PeerStatus {
     /// The nodes to which it has no working link in both directions, by its latest message.
     #[prost(uint64, repeated, tag = "10")]
     pub unreached: ::prost::alloc::vec::Vec<u64>,
-    /// Whether it has sent `unreached`. Always false up to release 0.3.
+    /// Whether it has sent `unreached`.
     #[prost(bool, tag = "11")]
     pub lists_unreached: bool,
-    /// Why the last attempt to dial it failed, with the address tried. Empty while it is connected,
-    /// and always up to release 0.4.
+    /// Why the last attempt to dial it failed, with the address tried. Empty while it is connected.
     #[prost(string, tag = "12")]
     pub dial_error: ::prost::alloc::string::String,
 }
@@ -5746,17 +5753,17 @@ pub struct NodeStatusResponse {
     /// What needs attention but harms no request yet, such as a credential that expires soon.
     #[prost(message, repeated, tag = "13")]
     pub warnings: ::prost::alloc::vec::Vec<NodeProblem>,
-    /// Measurements for the diagnosis. Absent before release 0.2.
+    /// Measurements for the diagnosis.
     #[prost(message, optional, tag = "14")]
     pub vitals: ::core::option::Option<NodeVitals>,
     /// A file or directory of the node that may hold a key or a value; empty if it has none. Absent
-    /// while the node starts, and up to release 0.3.
+    /// while the node starts.
     #[prost(string, optional, tag = "15")]
     pub remaining_data: ::core::option::Option<::prost::alloc::string::String>,
     /// Id of the key in storage.keys that its data directory needs; empty if that is not encrypted.
     #[prost(string, tag = "16")]
     pub storage_key_id: ::prost::alloc::string::String,
-    /// Set while the node belongs to no cluster, but is in contact with one. Absent up to release 0.5.
+    /// Set while the node belongs to no cluster, but is in contact with one.
     #[prost(message, optional, tag = "17")]
     pub claim: ::core::option::Option<Claim>,
 }
@@ -5822,7 +5829,7 @@ pub struct NodeVitals {
     /// Recent time in which a task of its cgroup waited for a processor, in thousandths; 0 if unknown.
     #[prost(uint64, tag = "14")]
     pub cpu_pressure_permille: u64,
-    /// The settings that must be the same on all nodes. Empty up to release 0.2.
+    /// The settings that must be the same on all nodes.
     #[prost(message, repeated, tag = "15")]
     pub shared_settings: ::prost::alloc::vec::Vec<SharedSetting>,
     /// Links on which its entries or snapshots have queued for 10 s or more.
@@ -6213,8 +6220,7 @@ pub struct PlanRebalanceRequest {
     /// Node weights to assume.
     #[prost(message, repeated, tag = "3")]
     pub weights: ::prost::alloc::vec::Vec<NodeWeight>,
-    /// If not 0, plans nothing, but fails as a decommission of this node would. A controller up to
-    /// release 0.2 ignores it.
+    /// If not 0, plans nothing, but fails as a decommission of this node would.
     #[prost(uint64, tag = "4")]
     pub decommission: u64,
 }
@@ -6557,11 +6563,10 @@ pub struct ListOperationsResponse {
     /// Backups and restores, newest first.
     #[prost(message, repeated, tag = "3")]
     pub jobs: ::prost::alloc::vec::Vec<Job>,
-    /// Nodes that still store replicas which have left the shard map. Empty up to release 0.3.
+    /// Nodes that still store replicas which have left the shard map.
     #[prost(uint64, repeated, tag = "4")]
     pub deleting_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// One entry per unreachable node with voters. Set only in the list of all operations, and never
-    /// up to release 0.3.
+    /// One entry per unreachable node with voters. Set only in the list of all operations.
     #[prost(message, repeated, tag = "5")]
     pub repairs: ::prost::alloc::vec::Vec<NodeRepair>,
 }
@@ -6686,7 +6691,7 @@ pub struct Balancing {
     /// Milliseconds between two splits or merges on a node, since each briefly slows requests.
     #[prost(uint64, tag = "10")]
     pub split_pause_ms: u64,
-    /// The cause of each of `reasons`, in their order. Empty in release 0.5.0 and earlier.
+    /// The cause of each of `reasons`, in their order.
     #[prost(enumeration = "StallCause", repeated, tag = "11")]
     pub causes: ::prost::alloc::vec::Vec<i32>,
 }
@@ -6812,7 +6817,7 @@ impl ReplicaVerdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ProblemCause {
-    /// The problem has only one cause, or the node runs release 0.5.0 or earlier.
+    /// The problem has only one cause.
     Unspecified = 0,
     /// insecure: the node accepts connections without TLS.
     PlainText = 1,
@@ -7160,7 +7165,7 @@ impl OperationState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum StallCause {
-    /// Nothing does, or the controller runs release 0.5.0 or earlier.
+    /// Nothing does.
     Unspecified = 0,
     /// An obstacle that has no value of its own, such as too few nodes.
     Other = 1,
@@ -7328,6 +7333,7 @@ pub mod admin_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -8054,6 +8060,7 @@ pub mod admin_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServiceServer.
@@ -9720,10 +9727,10 @@ pub mod change_policy_request {
         /// Sets what is audited in a keyspace.
         #[prost(message, tag = "11")]
         SetAudit(super::AuditRule),
-        /// Changes some settings of a limit, or adds it. Release 0.2.0 refuses this.
+        /// Changes some settings of a limit, or adds it.
         #[prost(message, tag = "12")]
         UpdateLimit(super::LimitUpdate),
-        /// Changes some of what is audited in a keyspace. Release 0.2.0 refuses this.
+        /// Changes some of what is audited in a keyspace.
         #[prost(message, tag = "13")]
         UpdateAudit(super::AuditUpdate),
         /// Removes exactly these grants, whatever others allow. Releases before 0.7.0 refuse this.
@@ -9782,7 +9789,7 @@ pub struct ChangePolicyResponse {
     #[prost(string, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// For people: the mode, limit, audit rule, revoked grants or removed tokens before the change.
-    /// Empty for other changes, and from release 0.2.0.
+    /// Empty for other changes.
     #[prost(string, tag = "5")]
     pub before: ::prost::alloc::string::String,
     /// The same after the change.
@@ -9942,7 +9949,7 @@ pub struct RecordErasureResponse {
     /// within this time.
     #[prost(uint64, tag = "1")]
     pub forget_after_ms: u64,
-    /// Nodes that did not answer, or are too old to forget.
+    /// Nodes that did not answer,.
     #[prost(uint64, repeated, tag = "2")]
     pub unreached_nodes: ::prost::alloc::vec::Vec<u64>,
     /// The time by which each scheduled backup of the keyspace's ring that is not continuous begins a
@@ -10068,6 +10075,7 @@ pub mod access_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -10318,6 +10326,7 @@ pub mod access_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
@@ -11024,7 +11033,7 @@ pub enum RestoreStep {
     Unspecified = 0,
     /// It continues. Without such a report for 30 s, the job shows as paused.
     Progress = 1,
-    /// Every record was written and read back: its keyspaces open. That needs a quorum in every shard.
+    /// Every record was loaded and read back: its keyspaces open. That needs a quorum in every shard.
     Finish = 2,
     /// It stops for now. Its keyspaces stay closed, and another run can continue it.
     Pause = 3,
@@ -11065,6 +11074,7 @@ pub mod backup_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -11318,6 +11328,7 @@ pub mod backup_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
@@ -12018,7 +12029,7 @@ pub struct CheckOpenStep {
     /// The version that `applied` will have.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Whether to fail too if the policy does not give the caller ADMIN. Nodes of 0.4.0 ignore it.
+    /// Whether to fail too if the policy does not give the caller ADMIN.
     #[prost(bool, tag = "3")]
     pub needs_caller: bool,
 }
@@ -12081,6 +12092,7 @@ pub mod standby_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -12258,6 +12270,7 @@ pub mod standby_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with StandbyServiceServer.
@@ -12905,6 +12918,7 @@ pub mod diagnosis_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -13126,6 +13140,7 @@ pub mod diagnosis_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DiagnosisServiceServer.
@@ -13551,7 +13566,7 @@ pub struct SurveyNodeResponse {
     #[prost(message, optional, tag = "7")]
     pub unfinished: ::core::option::Option<RecoveryPlan>,
     /// The URLs, with their names, of the backups in its replica of the meta group, which may be
-    /// stale. Empty without such a replica, and from release 0.3.0.
+    /// stale. Empty without such a replica.
     #[prost(string, repeated, tag = "8")]
     pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The name of the ring of each of those backups. An empty or missing one means `default`.
@@ -13771,6 +13786,7 @@ pub mod recovery_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -13938,6 +13954,7 @@ pub mod recovery_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RecoveryServiceServer.
