@@ -45,17 +45,6 @@ pub enum Down {
     Power,
 }
 
-/// Network counters of a run.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct NetStats {
-    /// Connections established.
-    pub connections: u64,
-    /// Connections reset by an injected fault.
-    pub resets: u64,
-    /// Messages sent to a host without power.
-    pub half_open: u64,
-}
-
 /// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct SimNet {
@@ -83,7 +72,8 @@ struct NetState {
     dial_counts: BTreeMap<(String, String), u64>,
     connections: BTreeMap<u64, Connection>,
     last_connection_id: u64,
-    stats: NetStats,
+    /// Messages sent to a host without power.
+    half_open: u64,
     observer: Observer,
 }
 
@@ -105,7 +95,7 @@ impl SimNet {
             dial_counts: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_connection_id: 0,
-            stats: NetStats::default(),
+            half_open: 0,
             observer: Observer::default(),
         };
         SimNet { state: Arc::new(Mutex::new(state)), changes: Arc::new(watch::Sender::new(0)) }
@@ -175,16 +165,13 @@ impl SimNet {
         let mut woken = Vec::new();
         {
             let mut state = self.state.lock();
-            let mut resets = 0;
             for connection in state.connections.values_mut() {
                 let hosts = [connection.hosts[0].as_str(), connection.hosts[1].as_str()];
                 if hosts == [one, other] || hosts == [other, one] {
                     connection.ends = [EndState::Reset; 2];
                     woken.extend(connection.wakers());
-                    resets += 1;
                 }
             }
-            state.stats.resets += resets;
         }
         self.notify(woken);
     }
@@ -231,9 +218,9 @@ impl SimNet {
         self.notify(woken);
     }
 
-    /// Returns the current counters.
-    pub fn stats(&self) -> NetStats {
-        self.state.lock().stats
+    /// Returns how many messages were sent to a host without power.
+    pub fn half_open(&self) -> u64 {
+        self.state.lock().half_open
     }
 
     fn notify(&self, woken: Vec<Waker>) {
@@ -273,7 +260,7 @@ impl SimNet {
         let (outbound, inbound) = (&connection.directions[side], &connection.directions[1 - side]);
         let is_reachable = !state.blocked.contains(outbound) && !state.blocked.contains(inbound);
         let is_off = state.powered_off.contains(&outbound.1);
-        state.stats.half_open += u64::from(is_off);
+        state.half_open += u64::from(is_off);
         let slowdown = state.slowdowns.get(outbound).copied().unwrap_or(1);
         let bytes = state.limits.get(outbound).map_or(data.len(), |link| link.accepts(data.len()));
         state.regions.inspect(outbound, &data[..bytes]);

@@ -167,7 +167,6 @@ impl NetState {
         };
         let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)], wire);
         self.connections.insert(id, connection);
-        self.stats.connections += 1;
         self.trace.detail(format_args!("connection {id}: from {from} to {address}"));
         let remote = SimStream::new(net.clone(), id, 1);
         let sent = incoming.send((Box::new(remote), format!("{from}:1")));
