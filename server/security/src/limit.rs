@@ -101,11 +101,6 @@ impl Limits {
         }
     }
 
-    /// Returns whether the controller last reported a keyspace above its quota.
-    pub fn is_over_quota(&self, keyspace: u32) -> bool {
-        self.state.lock().over_quota.contains(&keyspace)
-    }
-
     /// Returns the recent demand for each rate limit that has any. May be called at any interval.
     pub fn take_demands(&self) -> Vec<peer::LimitRate> {
         let now = Instant::now();
