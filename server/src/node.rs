@@ -97,7 +97,6 @@ use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::load::Loads;
 use crate::rpc::recovery::RecoveryApi;
-use crate::rpc::request_bytes::SMALL_BYTES_MAX;
 use crate::rpc::standby::StandbyApi;
 use crate::rpc::{cluster_check, request_bytes, response_bytes};
 use adapters::ControllerKeyspaces;
@@ -164,9 +163,9 @@ impl Node {
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let diagnosis = DiagnosisServiceServer::new(DiagnosisApi(NodeDiagnosis::new(ctx.clone())));
-        let common = Routes::new(health_server.max_decoding_message_size(SMALL_BYTES_MAX))
-            .add_service(v1.max_decoding_message_size(SMALL_BYTES_MAX))
-            .add_service(v1alpha.max_decoding_message_size(SMALL_BYTES_MAX))
+        let common = Routes::new(health_server)
+            .add_service(v1)
+            .add_service(v1alpha)
             .add_service(diagnosis.max_decoding_message_size(MESSAGE_BYTES_MAX));
         let settings = ctx.listener_settings();
         let starting = ctx.guarded(with_fallback_error(common.clone(), still_starting));

@@ -40,7 +40,6 @@ use coracle_server_base::shard_map::{MapCache, MapSource};
 use coracle_server_base::spans::Tracer;
 use coracle_storage_env::Exec;
 use futures_util::future::BoxFuture;
-use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

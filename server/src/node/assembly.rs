@@ -138,6 +138,7 @@ impl Member {
             log,
             control,
             uploader,
+            commits: features.commits.clone(),
             door: Door::new(features),
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_raft::host::Host;
 use coracle_server_control::ControlPlane;
 use coracle_server_control::node_backup::Uploader;
+use coracle_server_request::commit::Commits;
 use coracle_server_request::entry::Door;
 use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
@@ -31,6 +32,7 @@ pub(crate) struct Member {
     /// The request path.
     pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
+    pub(crate) commits: Arc<Commits>,
     /// Source of versions that are fixed on all shards.
     pub(crate) snapshots: Arc<Snapshots>,
     /// The open watches.

@@ -145,9 +145,7 @@ impl Operator for NodeContext {
                 let differences = member.as_ref().and_then(|it| it.control.difference_warning());
                 let own = own.chain(differences);
                 let own = own.chain(controller.as_ref().and_then(|it| it.standby_warning()));
-                let own = own.chain(
-                    member.as_ref().and_then(|it| it.door.features().commits.locks_warning()),
-                );
+                let own = own.chain(member.as_ref().and_then(|it| it.commits.locks_warning()));
                 let waits = member.as_ref().map(|it| it.host.space_waits()).unwrap_or_default();
                 let own = own.chain(space_warning(&waits));
                 let own = own.chain(self.results_warning());
@@ -174,9 +172,7 @@ impl NodeContext {
             cpu_limit_millicores: config.node.available_millicores(&*self.parts.fs),
             hot_shards: self.member().as_deref().map(hot_shards).unwrap_or_default(),
             conflicts: conflicts.unwrap_or_default(),
-            locked_entities: self
-                .member()
-                .map_or(0, |member| member.door.features().commits.locked_entities()),
+            locked_entities: self.member().map_or(0, |member| member.commits.locked_entities()),
             shared_settings: config.shared().map(setting).collect(),
             ..self.vitals.report()
         }

@@ -8,6 +8,8 @@ use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 use tonic_reflection::server::{v1, v1alpha};
 
+use super::request_bytes::SMALL_BYTES_MAX;
+
 /// Default service name: serving while the node is alive and not stopping. It ignores readiness, or
 /// a kubelet's `livenessProbe` would kill nodes during log replay.
 const PROCESS: &str = "";
@@ -38,7 +40,7 @@ impl Health {
         let (reporter, server) = health_reporter();
         let health = Health(reporter);
         health.set(HealthStatus { alive: true, ready: false, stopping: false }).await;
-        (health, server)
+        (health, server.max_decoding_message_size(SMALL_BYTES_MAX))
     }
 
     /// Publishes a new status.
@@ -72,5 +74,8 @@ pub fn reflection() -> (
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let why_valid = "the descriptors are generated, and a test compares them";
-    (builder().build_v1().expect(why_valid), builder().build_v1alpha().expect(why_valid))
+    (
+        builder().build_v1().expect(why_valid).max_decoding_message_size(SMALL_BYTES_MAX),
+        builder().build_v1alpha().expect(why_valid).max_decoding_message_size(SMALL_BYTES_MAX),
+    )
 }

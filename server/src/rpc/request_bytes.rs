@@ -31,7 +31,7 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// Longest message that needs no reservation, so that uploads keep out no probe and no command.
 /// Like its headers, it is a fixed cost of the call. It is also the limit of calls that need no
 /// credential.
-pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
+pub(super) const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Divisor for the share of the byte budget that uploads leave to small requests.
 const SPARE_DIVISOR: u64 = 8;
 /// An upload has stalled once [`PROGRESS_BYTES`] take longer than this.

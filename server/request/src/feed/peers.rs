@@ -357,6 +357,8 @@ fn unreachable(node: NodeId, why: &str) -> Fault {
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::v1;
+
     use super::*;
     use crate::call::response::to_pipeline;
 

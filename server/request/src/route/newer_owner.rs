@@ -44,7 +44,6 @@ fn newest_owner(owners: impl Iterator<Item = Route>) -> Option<Route> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_proto::shard_map::ShardId;
 
     use super::*;
 

@@ -21,10 +21,6 @@ use coracle_server_request::delete_range::DeleteRange;
 use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;
-use coracle_server_security::access::{Access, AccessParts, Caller};
-use coracle_server_security::tls::Channel;
-use coracle_storage_env::fs::faulty::FaultyFs;
-use coracle_storage_env::testing::VirtualExec;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
