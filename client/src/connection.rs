@@ -481,6 +481,11 @@ impl Connection {
 /// Converts the status of a failed call outside the pipeline. A status with a source error comes
 /// from the local transport, whatever its code. If the connect failed, nothing was applied.
 pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
+    // A node drops the rest of a response that is not read in time. gRPC then hides its status.
+    if status.code() == tonic::Code::Internal && status.message().starts_with("Unexpected EOF") {
+        let message = format!("{address} has dropped a response that was not read in time");
+        return Fault::new(Reason::Overloaded, message).with_outcome(Outcome::Unknown);
+    }
     if status.source().is_none() {
         return Fault::from_status(status);
     }
@@ -530,4 +535,32 @@ fn is_tls_mismatch(status: &Status) -> bool {
 
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Full;
+    use tonic::codec::{DecodeBuf, Decoder, Streaming};
+    use tonic::codegen::http::StatusCode;
+
+    use super::*;
+
+    struct NoMessage;
+
+    impl Decoder for NoMessage {
+        type Item = ();
+        type Error = Status;
+
+        fn decode(&mut self, _: &mut DecodeBuf<'_>) -> Result<Option<()>, Status> {
+            panic!("no message is whole")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_response_that_ends_within_a_message_may_be_asked_for_again() {
+        let body = Full::new(bytes::Bytes::from_static(&[0, 0, 0, 0, 5, 1, 2]));
+        let mut response = Streaming::new_response(NoMessage, body, StatusCode::OK, None, None);
+        let fault = fault_of(&response.message().await.unwrap_err(), "n1:7400");
+        assert_eq!((fault.reason, fault.outcome), (Reason::Overloaded, Outcome::Unknown));
+    }
 }

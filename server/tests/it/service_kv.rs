@@ -380,7 +380,8 @@ async fn scan_whose_reader_stops_holds_one_page_that_is_counted_until_it_is_sent
             Err(status) => break status,
         }
     };
-    assert_eq!(Fault::from_status(&status).reason, Reason::Overloaded, "{status}");
+    // gRPC hides the node's status if part of the page has arrived.
+    assert!(status.message().starts_with("Unexpected EOF"), "{status}");
     // A client that disconnects releases everything.
     let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     pages.message().await.unwrap().unwrap();

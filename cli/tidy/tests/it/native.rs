@@ -15,6 +15,7 @@ const NATIVE: &[(&str, &str)] = &[
     ("python", "not linked; the interpreter that loads the Python module"),
     ("pyo3-python", "not a library; enforces a single version of PyO3"),
     ("prettyplease02", "not a library; enforces a single version of the code formatter"),
+    ("prettyplease03", "the same, for the version that another code generator needs"),
 ];
 
 #[test]
