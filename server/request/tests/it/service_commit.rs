@@ -642,7 +642,7 @@ async fn a_batch_within_a_shard_changes_nothing_if_any_keyspace_is_over_its_quot
     access.limits().set_over_quota(&[2]);
     let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
 
-    let (request, ctx) = (count_key_and_row(1), RequestContext::client(None));
+    let (request, ctx) = (with_id(&nodes, count_key_and_row(1)), RequestContext::client(None));
     let call = Call::lone(Operation::Commit(request.clone()), ctx);
     let fault = nodes.one.door.serve(&rights, call).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::QuotaExceeded, Outcome::NotApplied));

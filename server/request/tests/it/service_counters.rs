@@ -55,7 +55,11 @@ async fn a_write_that_a_retry_would_falsify_needs_a_request_id() {
         nodes.one.enter(operation, ctx).await.map(drop)
     };
     let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
-    let take = v1::queue_request::Kind::Take(v1::TakeRequest::default());
+    let take = v1::queue_request::Kind::Take(v1::TakeRequest {
+        keyspace: "rows".to_owned(),
+        queue: "jobs".to_owned(),
+        ..Default::default()
+    });
     for operation in [
         increment(&key, 0),
         write(&key, Kind::Get(Default::default())),
