@@ -56,6 +56,10 @@ pub struct Admission {
     refused: AtomicUsize,
     /// Pipelines and connections that have an operation in flight.
     callers: AtomicUsize,
+    /// Those that have begun one since the last tick.
+    recent_callers: AtomicUsize,
+    /// The number of the current tick, from 1.
+    tick: AtomicU64,
     bytes_max: u64,
     scans_max: usize,
     requests: AtomicUsize,
@@ -82,6 +86,8 @@ impl Admission {
             finished: AtomicUsize::new(0),
             refused: AtomicUsize::new(0),
             callers: AtomicUsize::new(0),
+            recent_callers: AtomicUsize::new(0),
+            tick: AtomicU64::new(1),
             bytes_max,
             scans_max: affordable.clamp(1, SCANS_ACTIVE_MAX),
             requests: AtomicUsize::new(0),
@@ -114,7 +120,9 @@ impl Admission {
             finished: self.finished.swap(0, Ordering::Relaxed),
             demand: self.in_flight().0 + self.refused.swap(0, Ordering::Relaxed),
             callers: self.callers.load(Ordering::Relaxed),
+            recent_callers: self.recent_callers.swap(0, Ordering::Relaxed),
         });
+        self.tick.fetch_add(1, Ordering::Relaxed);
         self.window_size.store(size, Ordering::Relaxed);
         self.tolerated.store(tolerated, Ordering::Relaxed);
         self.enforced_capacity.store(enforced_capacity.unwrap_or(usize::MAX), Ordering::Relaxed);
@@ -294,6 +302,8 @@ impl Drop for Permit {
 pub struct Share {
     admission: Arc<Admission>,
     operations: AtomicUsize,
+    /// The tick in which it last began one.
+    tick: AtomicU64,
 }
 
 /// Operations of a [`Share`], which end on drop.
@@ -305,13 +315,17 @@ pub struct Running {
 impl Share {
     /// Creates the share of a new caller.
     pub fn new(admission: Arc<Admission>) -> Arc<Share> {
-        Arc::new(Share { admission, operations: AtomicUsize::new(0) })
+        Arc::new(Share { admission, operations: 0.into(), tick: 0.into() })
     }
 
     /// Counts at least one operation as in flight.
     pub fn begin(self: &Arc<Self>, operations: usize) -> Running {
         if self.operations.fetch_add(operations, Ordering::Relaxed) == 0 {
             self.admission.callers.fetch_add(1, Ordering::Relaxed);
+        }
+        let tick = self.admission.tick.load(Ordering::Relaxed);
+        if self.tick.swap(tick, Ordering::Relaxed) != tick {
+            self.admission.recent_callers.fetch_add(1, Ordering::Relaxed);
         }
         Running { share: self.clone(), operations }
     }

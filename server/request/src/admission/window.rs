@@ -4,7 +4,11 @@
 //! pipelines and connections get the same **window**, which is the number of operations that each may
 //! have in flight. It shrinks when the demand exceeds the capacity. That alone could also mean a
 //! stalled shard or a slow disk, which no window helps. So it shrinks only while timers show that the
-//! processor is busy. Pure: measurements are inputs.
+//! processor is busy.
+//!
+//! A get of a cached key is never seen in flight, because it waits for the processor before it is
+//! admitted. A flood of those shows only in the timers, which it must not delay until heartbeats
+//! fail. Pure: measurements are inputs.
 
 use std::time::Duration;
 
@@ -42,6 +46,8 @@ pub(super) struct Load {
     pub(super) demand: usize,
     /// Pipelines and connections that have an operation in flight.
     pub(super) callers: usize,
+    /// Those that have begun one since the previous tick.
+    pub(super) recent_callers: usize,
 }
 
 /// What a node allows until its next tick.
@@ -99,8 +105,16 @@ impl Window {
         let has_room = load.demand * grown <= capacity * self.size;
         // Forwarded requests have no window, and must not keep a caller from its share.
         let share = capacity / load.callers.max(1);
-        if self.busy_ticks == 0 || has_room || grown <= share {
-            self.size = grown;
+        let was_delayed = std::mem::replace(&mut self.was_delayed, load.late >= DELAY_MAX);
+        let is_endangered = was_delayed && self.was_delayed;
+        // If timers are late with few requests ahead of them, requests are not the cause.
+        let finished_in = |time: Duration| (self.finished_per_second * time.as_secs_f64()) as usize;
+        let delays_timers = load.late >= DELAY_MAX / 2 && finished_in(load.late) > REQUESTS_MIN;
+        if delays_timers && is_endangered {
+            let timely = finished_in(DELAY_MAX / 2).max(REQUESTS_MIN);
+            self.size = (timely / load.recent_callers.max(1)).clamp(1, self.size);
+        } else if self.busy_ticks == 0 || has_room || grown <= share {
+            self.size = if delays_timers { self.size } else { grown };
         } else if load.demand > capacity {
             self.size = share.clamp(1, self.size);
         }
@@ -108,9 +122,8 @@ impl Window {
         self.recent_sizes[0] = self.size;
         let is_overloaded =
             self.busy_ticks > 0 && (load.demand > capacity || self.size < self.size_max);
-        let was_delayed = std::mem::replace(&mut self.was_delayed, load.late >= DELAY_MAX);
         self.overloaded_for = match is_overloaded {
-            true if was_delayed && self.was_delayed => ENFORCED_AFTER * 2,
+            true if is_endangered => ENFORCED_AFTER * 2,
             // A pause of the process is no overload.
             true if is_late => self.overloaded_for + load.elapsed.min(DELAY_MAX * 2),
             // Neither is a stalled shard on a node whose timers are late only now and then.
@@ -137,7 +150,7 @@ mod tests {
 
     fn load(late_ms: u64, finished: usize, demand: usize, callers: usize) -> Load {
         let (late, target) = (Duration::from_millis(late_ms), LATENCY_TARGET);
-        Load { elapsed: TICK, late, target, finished, demand, callers }
+        Load { elapsed: TICK, late, target, finished, demand, callers, recent_callers: callers }
     }
 
     /// A client, which learns the window only from a response.
@@ -238,6 +251,19 @@ mod tests {
     fn a_lone_pipeline_can_always_fill_batches() {
         let mut window = Window::new(SIZE_MAX, 4_096);
         assert!((0..100).all(|_| window.follow(load(900, 0, 1_024, 1)).size == REQUESTS_MIN));
+    }
+
+    #[test]
+    fn calls_that_are_never_in_flight_get_a_window_once_they_delay_the_timers() {
+        let mut window = Window::new(SIZE_MAX, 4_096);
+        let mut sizes = |late_ms, ticks| {
+            let load = Load { recent_callers: 50, ..load(late_ms, 3_000, 0, 0) };
+            (0..ticks).fold(0, |_, _| window.follow(load).size)
+        };
+        assert_eq!((sizes(60, 50), sizes(500, 1)), (SIZE_MAX, SIZE_MAX));
+        assert!((29..=30).contains(&sizes(500, 1)), "a twentieth of a second, among 50");
+        assert!(sizes(60, 50) <= 30);
+        assert_eq!(sizes(10, 20), SIZE_MAX);
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub(super) struct Streams {
     share: OnceLock<Arc<Share>>,
     /// Those calls and all others.
     open: AtomicUsize,
+    /// Those calls that have begun since h2 last flushed. They may have ended already.
+    begun: AtomicUsize,
 }
 
 /// Guard for one open stream.
@@ -40,7 +42,7 @@ pub(super) struct OpenStream(Arc<Streams>);
 
 impl Streams {
     pub(super) fn new(admission: NodeAdmission) -> Arc<Streams> {
-        Arc::new(Streams { admission, share: OnceLock::new(), open: AtomicUsize::new(0) })
+        Arc::new(Streams { admission, share: OnceLock::new(), open: 0.into(), begun: 0.into() })
     }
 
     /// Counts a call. One that is load stays so until its [`Running`] is dropped, and has a priority.
@@ -49,6 +51,7 @@ impl Streams {
         let load = self.admission.get().filter(|_| is_load(path)).map(|admission| {
             let share = self.share.get_or_init(|| Share::new(admission.clone()));
             let priority = if share.has_filled_window() { Priority::Low } else { Priority::Normal };
+            self.begun.fetch_add(1, Ordering::Relaxed);
             (share.begin(1), priority)
         });
         (OpenStream(self.clone()), load)
@@ -58,8 +61,9 @@ impl Streams {
     /// its window gets a lower one, and its other streams come on top.
     fn limit(&self, announced: usize) -> usize {
         let Some(share) = self.share.get() else { return STREAMS_MAX };
-        let calls = share.operations();
-        let window = share.window().filter(|window| announced < STREAMS_MAX || calls >= *window);
+        let (calls, begun) = (share.operations(), self.begun.swap(0, Ordering::Relaxed));
+        let window =
+            share.window().filter(|window| announced < STREAMS_MAX || calls.max(begun) >= *window);
         let others = self.open.load(Ordering::Relaxed).saturating_sub(calls);
         window.map_or(STREAMS_MAX, |window| STREAMS_MAX.min(window + others))
     }

@@ -178,7 +178,10 @@ async fn a_saturated_node_holds_calls_back_in_their_client_until_it_has_room() {
     let demand = (0..1_000).map(|_| admission.admit(0).unwrap()).collect::<Vec<_>>();
     admission.follow_load(Duration::from_millis(20), Timing::default());
     assert_eq!(admission.window(), Some(128));
-    ends.add_permits(100);
+    // The first response carries the limit.
+    ends.add_permits(1);
+    settles_at(200).await;
+    ends.add_permits(99);
     settles_at(200).await;
     // Waits come on top of the window, even if they fill it.
     send(50, "QueueService/Wait");
