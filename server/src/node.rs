@@ -158,8 +158,7 @@ impl Node {
         };
         let ctx = NodeContext::new(parts, data_dir, &addresses, (tls, audit), backup_keys);
         ctx.load_recovery().inspect_err(|_| ctx.stop.cancel())?;
-        let exec = ctx.parts.exec.clone();
-        let stop = ctx.stop.clone();
+        let (exec, stop) = (ctx.parts.exec.clone(), ctx.stop.clone());
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let diagnosis = DiagnosisServiceServer::new(DiagnosisApi(NodeDiagnosis::new(ctx.clone())));
