@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"coracle"
 	v1 "coracle/v1"
@@ -96,21 +97,27 @@ func (p *paced) Pipeline(stream v1.KvService_PipelineServer) error {
 
 func (p *paced) Scan(_ *v1.ScanRequest, stream v1.KvService_ScanServer) error {
 	p.arrivals.Add(1)
-	p.hang(stream.Context())
+	if err := p.hang(stream.Context()); err != nil {
+		return err
+	}
 	entries := []*v1.KeyValue{{Key: []byte("k"), Entry: &v1.Entry{Value: make([]byte, 300_000)}}}
 	_ = stream.Send(&v1.ScanResponse{Entries: entries, ResumeToken: []byte("k")})
 	return stream.Send(&v1.ScanResponse{Entries: entries, Done: true})
 }
 
 func (p *paced) WatchMap(_ *v1.WatchMapRequest, stream v1.ClusterService_WatchMapServer) error {
-	p.hang(stream.Context())
+	if err := p.hang(stream.Context()); err != nil {
+		return err
+	}
 	return p.scripted.WatchMap(nil, stream)
 }
 
-func (p *paced) hang(ctx context.Context) {
+// hang returns an error after a call that must get no answer. One sent at its deadline could arrive.
+func (p *paced) hang(ctx context.Context) error {
 	if p.isHung.Load() {
 		<-ctx.Done()
 	}
+	return status.FromContextError(ctx.Err()).Err()
 }
 
 // answer serves a get with a value of this size.
