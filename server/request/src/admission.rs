@@ -75,7 +75,7 @@ impl Admission {
     /// after which long-running requests are left to other nodes.
     pub fn new(requests_max: usize, bytes_max: u64, shutdown: CancellationToken) -> Arc<Admission> {
         let affordable = usize::try_from(bytes_max / 2 / STALLED_SCAN_BYTES).unwrap_or(usize::MAX);
-        // So that the limits of all priorities lie below `requests_max`.
+        // So that the limits of all priorities lie within `requests_max`.
         let capacity_max = requests_max.div_ceil(4);
         Arc::new(Admission {
             requests_max,
@@ -153,10 +153,13 @@ impl Admission {
     /// Fails if the node lacks the processor time for further `requests` of this priority. They may
     /// take it beyond its limit, since they would cost more one by one.
     pub fn check_capacity(&self, priority: Priority, requests: usize) -> Result<(), Fault> {
+        // Callers within their windows and their peers' forwards can add up to twice the capacity. That
+        // needs no refusal, unless there are so many callers that the window cannot shrink.
+        let spare = usize::from(self.window_size.load(Ordering::Relaxed) > 1);
         let (times, retry_after) = match priority {
             Priority::Low => (1, EXCESS_RETRY_AFTER),
-            Priority::Normal => (2, RETRY_AFTER),
-            Priority::High => (3, RETRY_AFTER),
+            Priority::Normal => (2 + spare, RETRY_AFTER),
+            Priority::High => (3 + spare, RETRY_AFTER),
         };
         let limit = self.enforced_capacity.load(Ordering::Relaxed).saturating_mul(times);
         if self.requests.load(Ordering::Acquire) < limit {
@@ -468,7 +471,7 @@ mod tests {
         let refusal = admission.check_capacity(Priority::Low, 1).unwrap_err();
         assert_eq!((refusal.reason, refusal.retry_after_ms), (Reason::Overloaded, 2_000));
         assert!(admission.admit(0).is_err() && admission.admit_part(0, Origin::Client).is_ok());
-        for (finished, priorities) in [(616, 0), (1, 1), (128, 2), (128, 3)] {
+        for (finished, priorities) in [(488, 0), (1, 1), (128, 2), (256, 3)] {
             permit.finish(finished);
             assert_eq!(admitted(), priorities, "with {} in flight", permit.requests());
         }

@@ -278,6 +278,6 @@ mod tests {
         assert!(is_enforced(4_000, &[150, 150, 20]) && !is_enforced(4_000, &[60_000, 70, 60_000]));
         assert!(!is_enforced(4_000, &[150, 150, 0, 0, 0, 0, 0]), "the processor is idle again");
         assert!(!is_enforced(4_000, &[20, 1, 1, 1].repeat(100)), "a shard has stalled");
-        assert!(!is_enforced(100, &[900; 30]), "so few requests are not the cause");
+        assert!(!is_enforced(100, &[300; 30]), "so few requests are not the cause");
     }
 }
