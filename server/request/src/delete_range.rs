@@ -1,5 +1,5 @@
 //! Coordinates a delete-range across the shards of a keyspace: the arcs in progress, their steps,
-//! and the resume token. `router` executes each step.
+//! and the resume token. `shard` serves each step.
 //!
 //! **Fence.** A call without a token deletes nothing. It fixes a version on all shards (see
 //! `fence`) and returns a token that contains it. Only calls with a token run steps, and steps skip

@@ -10,7 +10,7 @@
 //! another node.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
-//! [`subscriptions`], for scans, and for the watches that `holds` knows. [`queues`] counts tasks.
+//! [`subscriptions`], and for the other readers in [`crate::holds`]. [`queues`] counts tasks.
 //! Both read their keys through `walk`.
 
 mod fixer;

@@ -23,7 +23,7 @@
 //! [`IDLE_MAX`] without a read the scan ends, and its token resumes it.
 //!
 //! **Long scans** keep their version while their readers ask for pages, on one stream or with
-//! tokens. `stream` records that progress, and `renewal` passes it on to the shards.
+//! tokens. `stream` records that progress, and `holds` passes it on to the shards.
 
 mod lanes;
 mod merge;

@@ -4,7 +4,7 @@
 //! store their decision at the home, under the request id (see `coracle_raft::apply`). If a split
 //! enters the log first, apply refuses the attempt, and its retry takes two phases.
 //!
-//! Such a batch holds no lock, so it waits for those of others like any write (see `locked`).
+//! Such a batch holds no lock, so it waits for those of others like any write (`route::locked`).
 
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::ShardMap;

@@ -3,7 +3,7 @@
 //! 1. The node that serves a page records the scan's version (`scan/stream.rs`). That record ends
 //!    with the scan if its reader has promised not to come back with a token, and otherwise by time.
 //! 2. The node names each keyspace's oldest recorded version to the leaders of all shards, and
-//!    withdraws it when no record is left (`scan/renewal.rs`). That costs no log entry, and the same
+//!    withdraws it when no record is left (`renewal.rs`). That costs no log entry, and the same
 //!    for any number of scans.
 //! 3. A leader holds the oldest version that any node needs (`feed/retention.rs`). Only a change of
 //!    that hold is an entry, it rises at most once in a round, and its end moves once a minute.
