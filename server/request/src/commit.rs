@@ -31,13 +31,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::ShardId;
-use coracle_proto::shard_map::ShardMap;
+use coracle_proto::shard_map::{ShardId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_raft::command::Step;
-use coracle_raft::command::{Entity, RequestId, TransactionRecord};
+use coracle_raft::command::{Entity, RequestId, Step, TransactionRecord};
 use coracle_raft::group::Group;
 use coracle_storage_env::failpoint::Failpoint;
 use parking_lot::{Mutex, MutexGuard};

@@ -26,15 +26,12 @@ use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::{Origin, RequestContext};
-use crate::call::error::locked;
-use crate::call::error::{ServeError, mismatched};
+use crate::call::error::{ServeError, locked, mismatched};
 use crate::call::growth::Growth;
-use crate::route::FAN_OUT_MAX;
 use crate::route::feature::{Feature, Replica};
 use crate::route::keyspaces::open_keyspace;
 use crate::route::place::Place;
-use crate::route::rings;
-use crate::route::{Router, VERSION_AHEAD_MS};
+use crate::route::{FAN_OUT_MAX, Router, VERSION_AHEAD_MS, rings};
 use crate::scan::fix_version::retry_stale_routes;
 
 /// Records per import, which bound the time to apply its entry. More are refused with `TOO_LARGE`.

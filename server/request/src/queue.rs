@@ -34,8 +34,7 @@ use coracle_raft::types::Position;
 use tokio::time::Instant;
 
 use crate::call::context::Origin;
-use crate::call::error::ServeError;
-use crate::call::error::mismatched;
+use crate::call::error::{ServeError, mismatched};
 use crate::call::fields::queue_keyspace;
 pub use crate::call::fields::queue_keyspace_name as keyspace_name;
 use crate::call::growth::Growth;

@@ -28,8 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::KeyspaceId;
-use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId, ShardMap};
 use coracle_proto::{limits, v1};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::host::Host;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_proto::credentials::ID_SECRET;
-use coracle_proto::credentials::Sha256;
+use coracle_proto::credentials::{ID_SECRET, Sha256};
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::kv_service_client::KvServiceClient;

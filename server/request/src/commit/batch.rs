@@ -15,8 +15,7 @@ use coracle_storage_env::Mutant;
 use super::Work;
 use crate::call::context::Origin;
 use crate::call::request_ids::required_id;
-use crate::route::keyspaces::open_keyspace;
-use crate::route::keyspaces::recreated_keyspace;
+use crate::route::keyspaces::{open_keyspace, recreated_keyspace};
 use crate::route::place::Place;
 use crate::write::operations::operation_of;
 

@@ -1,8 +1,7 @@
 //! Serves an atomic delete-range, or one step of another, on the leader of its shard.
 
 use bytes::Bytes;
-use coracle_proto::reason::Fault;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;

@@ -28,9 +28,8 @@ use super::fixer::Fixer;
 use crate::call::error::{self, LeaderHint, ServeError};
 use crate::call::response;
 use crate::holds::watches::WatchHolds;
-use crate::route::Router;
-use crate::route::rings;
 use crate::route::target::leader_in;
+use crate::route::{Router, rings};
 
 /// The leader's side of the feed.
 pub(super) struct Leader {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_proto::reason::Fault;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;

@@ -16,9 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::Holds;
 use super::scans::{KEEP, UNTIL_SCANS_END};
 use crate::call::context::RequestContext;
-use crate::route::FAN_OUT_MAX;
-use crate::route::Router;
-use crate::route::rings;
+use crate::route::{FAN_OUT_MAX, Router, rings};
 
 /// Interval for checking whether a version has become old; short relative to any history.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);

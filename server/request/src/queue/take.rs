@@ -12,8 +12,7 @@ use prost::Message;
 
 use super::line::Claim;
 use super::{Attempt, Get, Noted};
-use crate::call::error::ServeError;
-use crate::call::error::locked;
+use crate::call::error::{ServeError, locked};
 use crate::call::response;
 
 /// Time after a take for which its retry is awaited after an outage: that for which a shard keeps

@@ -13,8 +13,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use super::Router;
 use crate::call::context::{Origin, RequestContext};
-use crate::call::fields::first_key;
-use crate::call::fields::is_write;
+use crate::call::fields::{first_key, is_write};
 use crate::call::growth::names_consumers;
 
 /// A keyspace's name, and a key of an entity in it.

@@ -6,7 +6,7 @@ use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
 use coracle_proto::v1;
 use coracle_raft::apply::Reply;
 use coracle_raft::apply::history::REVISION_DELETED;
-use coracle_raft::command::{self};
+use coracle_raft::command;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::types::Position;

@@ -3,8 +3,7 @@
 
 use std::sync::Arc;
 
-use coracle_proto::reason::Fault;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -14,8 +13,7 @@ use coracle_server_base::spans::{Tracer, Work};
 use tokio::time::Instant;
 
 use super::Router;
-use crate::call::context::Origin;
-use crate::call::context::RequestContext;
+use crate::call::context::{Origin, RequestContext};
 use crate::call::fields::{first_key, name_of};
 use crate::call::trace::RequestTrace;
 

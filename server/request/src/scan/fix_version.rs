@@ -15,8 +15,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use super::shard::Fixes;
 use crate::call::context::{Origin, RequestContext};
 use crate::call::error::{self, mismatched};
-use crate::route::FAN_OUT_MAX;
-use crate::route::Router;
+use crate::route::{FAN_OUT_MAX, Router};
 
 /// Attempts while shards keep changing; the last error is then returned.
 const ATTEMPTS_MAX: u32 = 8;

@@ -25,8 +25,7 @@ use super::shard::Pages;
 use crate::admission::Reservation;
 use crate::call::context::RequestContext;
 use crate::call::error::mismatched;
-use crate::route::FAN_OUT_MAX;
-use crate::route::Router;
+use crate::route::{FAN_OUT_MAX, Router};
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
 /// overlap, background fetches included. Small entries take twice that in memory, and as much again

@@ -1,8 +1,7 @@
 //! Serves a scan's requests to one shard: a page, or a version to fix with its first page.
 
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::ShardMap;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};

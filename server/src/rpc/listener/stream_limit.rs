@@ -1,9 +1,9 @@
 //! Holds a connection's plain calls back in their client, while the node's window is small.
 //!
-//! A node that refused three of four calls would have time for little
-//! else. HTTP/2 lets a server lower its limit of concurrent streams at any time, and clients then
-//! queue their calls. h2 can announce that limit only once. So the connection writes the further
-//! SETTINGS frames itself, and hides their acknowledgements from h2 (see `frames`).
+//! A node that refused three of four calls would have time for little else. HTTP/2 lets a server
+//! lower its limit of concurrent streams at any time, and clients then queue their calls. h2 can
+//! announce that limit only once. So the connection writes the further SETTINGS frames itself, and
+//! hides their acknowledgements from h2 (see `frames`).
 
 use std::io;
 use std::pin::Pin;
