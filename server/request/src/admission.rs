@@ -154,7 +154,7 @@ impl Admission {
     /// take it beyond its limit, since they would cost more one by one.
     pub fn check_capacity(&self, priority: Priority, requests: usize) -> Result<(), Fault> {
         // Callers within their windows and their peers' forwards can add up to twice the capacity. That
-        // needs no refusal, unless there are so many callers that the window cannot shrink.
+        // needs no refusal, unless the window is already at its minimum of one operation.
         let spare = usize::from(self.window_size.load(Ordering::Relaxed) > 1);
         let (times, retry_after) = match priority {
             Priority::Low => (1, EXCESS_RETRY_AFTER),

@@ -23,7 +23,7 @@ use tonic::transport::Server;
 pub(super) const STREAMS_MAX: usize = PIPELINE_IN_FLIGHT_MAX;
 /// Calls that their client has cancelled before the node has begun them, as happens when timeouts
 /// pass during a stall. Beyond, h2 closes the connection. But the node begins all calls after each
-/// turn of reading (see [`in_turns`]), and one turn cannot read so many.
+/// turn of reading (see [`in_turns`]), and a turn's 128 KiB hold fewer calls than this limit.
 const CANCELLED_STREAMS_MAX: usize = 8 * STREAMS_MAX;
 /// Streams that the node resets for an error: no limit. h2 counts them over a connection's life,
 /// and includes the late frames of refused uploads, so any limit would close healthy connections.

@@ -26,8 +26,8 @@ const WRITING_MIN: Duration = Duration::from_secs(45);
 const SCAN_PAUSE: Duration = Duration::from_millis(200);
 /// Number of last keys that are deleted once the scan has begun. It must still show them.
 const DELETED: usize = 50;
-/// During the scan, this process may grow by one of so many parts of the values. That leaves room
-/// for the checked load's ledger, but not for a client that reads ahead without limit.
+/// Divisor of the values' total size, for the memory that this process may gain during the scan. That
+/// leaves room for the checked load's ledger, but not for a client with unlimited read-ahead.
 const GROWTH_DIVISOR: usize = 4;
 
 /// The values, each of which follows from its number.
