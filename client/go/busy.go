@@ -1,7 +1,8 @@
 // Remembers the entities that nodes have called busy, and chooses a batch's home among them.
 //
-// The choice affects only speed. All clients make it alike (queue-is-home in proto/README.md), so
-// that the batches which want an entity meet at one leader.
+// An append draws its number at the home, so its entity has to be that. Otherwise the choice affects
+// only speed. All clients make it alike (queue-is-home in proto/README.md), so that the batches which
+// want an entity meet at one leader.
 
 package coracle
 
@@ -35,6 +36,15 @@ func entitiesOf(r *routes, ops []Op) []place {
 // home returns the operation to send first. No earlier one has its key, so moving it keeps the order
 // of the operations on each key.
 func (b *busyEntities) home(r *routes, ops []Op) int {
+	if first := slices.IndexFunc(ops, Op.isAppend); first >= 0 {
+		entities := entitiesOf(r, ops)
+		for i, op := range ops {
+			// A map that lacks the keyspace gives wrong entities, which must not reorder the append's keys.
+			if entities[i] == entities[first] || ops[first].appendsTo(place{op.keyspace, string(op.key())}) {
+				return i
+			}
+		}
+	}
 	b.mu.RLock()
 	defer b.mu.RUnlock()
 	if len(b.named) > 0 {

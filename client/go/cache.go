@@ -237,10 +237,28 @@ func (c *cache) observeChanges(keyspace string, changes []*v1.Change) {
 func (c *cache) forget(ops []Op) {
 	for _, op := range ops {
 		c.with(op.keyspace, func(w *watched) {
-			if s := w.slots[string(op.wire.GetKey())]; s != nil {
+			key := string(op.wire.GetKey())
+			if op.isAppend() {
+				key = op.counter()
+			}
+			if s := w.slots[key]; s != nil {
 				c.remove(s)
 			}
 		})
+	}
+}
+
+// forgetAppended removes the keys that the appends of a batch have written, or may have.
+func (c *cache) forgetAppended(ops []Op, result Result, err error) {
+	for i, op := range ops {
+		if c == nil || !op.isAppend() {
+			continue
+		}
+		if prefix := string(op.key()); err == nil {
+			c.forget([]Op{Check(prefix + padded(uint64(result.Ops[i].Counter))).In(op.keyspace)})
+		} else if e, ok := err.(*Error); !ok || e.Outcome != NotApplied {
+			c.forgetRange(op.keyspace, Prefix(prefix))
+		}
 	}
 }
 

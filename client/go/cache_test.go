@@ -79,19 +79,28 @@ func testCachedReads(t *testing.T, other *coracle.Client, node *coracletest.Node
 	// Without the watch, only the client's own calls can remove an entry.
 	kv = startCached(t, node, "cache", 1<<20)
 	kv.CacheWithoutWatch()
+	must(other.CreateIndex(ctx, "all", coracle.IndexOptions{Fields: []string{"key[1]"}}))
 	for want, call := range map[string]func(value []byte){
 		"put":    func(value []byte) { must(kv.Put(ctx, "a/k", value)) },
 		"commit": func(value []byte) { must(kv.Batch(ctx, coracle.Put("b/k", nil), coracle.Put("a/k", value))) },
 		"get":    func(value []byte) { must(other.Put(ctx, "a/k", value)); must(kv.Get(ctx, "a/k")) },
 		"many":   func(value []byte) { must(other.Put(ctx, "a/k", value)); must(kv.MultiGet(ctx, []string{"a/k"})) },
 		"scan":   func(value []byte) { must(other.Put(ctx, "a/k", value)); kv.List(ctx, coracle.All(), 9, "") },
-		"":       func([]byte) { must(kv.DeleteRange(ctx, coracle.Prefix("a/"))) },
+		"query": func(value []byte) {
+			must(other.Put(ctx, "a/k", value))
+			scanned(kv.Index("all").Scan(ctx, coracle.Query{}))
+		},
+		"": func([]byte) { must(kv.DeleteRange(ctx, coracle.Prefix("a/"))) },
 	} {
 		must(kv.Put(ctx, "a/k", []byte("old")))
 		kv.await("a/k", "old", time.Hour)
 		call([]byte(want))
 		equal(t, kv.value("a/k"), want)
 	}
+	kv.await("a/last", "", time.Hour)
+	kv.await(message(1), "", time.Hour)
+	must(kv.Batch(ctx, post()))
+	equal(t, []string{kv.value("a/last"), kv.value(message(1))}, "[1 hi]")
 }
 
 func testACacheWithoutAnswers(t *testing.T, other *coracle.Client, node *coracletest.Node) {

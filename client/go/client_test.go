@@ -52,6 +52,13 @@ func fails(t *testing.T, err, want error) {
 	}
 }
 
+func says(t *testing.T, err error, kind coracle.Kind, advice string) {
+	t.Helper()
+	if !errors.Is(err, kind) || !strings.Contains(err.Error(), advice) {
+		t.Errorf("got %v, want %v with %q", err, kind, advice)
+	}
+}
+
 func errorOf[T any](_ T, err error) error { return err }
 
 func keysOf(entries []*coracle.Entry) (keys []string) {
@@ -99,6 +106,7 @@ func TestOneNode(t *testing.T) {
 		"relay": testFaultyConnections, "cache": testCachedReads,
 		"silent-cache": testACacheWithoutAnswers, "small-cache": testASmallCache,
 		"rate": testARateLimit, "sums": testSumsInATransaction, "bounds": testBoundsInATransaction,
+		"indexes": testIndexes, "appends": testAppends, "expiries": testAbsoluteExpiries,
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {
@@ -321,16 +329,10 @@ func testMultiGetInATransaction(t *testing.T, kv *coracle.Client, _ *coracletest
 }
 
 func testMistakes(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
-	says := func(err error, kind coracle.Kind, advice string) {
-		t.Helper()
-		if !errors.Is(err, kind) || !strings.Contains(err.Error(), advice) {
-			t.Errorf("got %v, want %v with %q", err, kind, advice)
-		}
-	}
-	says(errorOf(kv.Put(ctx, "k", nil, coracle.TTL(3600))), coracle.InvalidArgument, "time.Second")
-	says(errorOf(kv.Touch(ctx, "k", 3600)), coracle.InvalidArgument, "time.Second")
-	says(errorOf(kv.Put(ctx, "k", nil, coracle.IfVersion(0))), coracle.ConditionFailed, "IfAbsent")
-	says(errorOf(kv.Keyspace("nowhere").Get(ctx, "k")), coracle.NotFound, `no keyspace "nowhere"`)
+	says(t, errorOf(kv.Put(ctx, "k", nil, coracle.TTL(3600))), coracle.InvalidArgument, "time.Second")
+	says(t, errorOf(kv.Touch(ctx, "k", 3600)), coracle.InvalidArgument, "time.Second")
+	says(t, errorOf(kv.Put(ctx, "k", nil, coracle.IfVersion(0))), coracle.ConditionFailed, "IfAbsent")
+	says(t, errorOf(kv.Keyspace("nowhere").Get(ctx, "k")), coracle.NotFound, `no keyspace "nowhere"`)
 }
 
 func testRanges(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {

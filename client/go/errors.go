@@ -21,8 +21,8 @@ type Kind string
 const (
 	InvalidArgument     Kind = "InvalidArgument"     // The message says why.
 	TooLarge            Kind = "TooLarge"            // The request exceeds a limit.
-	CrossEntity         Kind = "CrossEntity"         // The range must lie within one entity.
-	NotFound            Kind = "NotFound"            // No such keyspace. An absent key is no error.
+	CrossEntity         Kind = "CrossEntity"         // The range or append must lie within one entity.
+	NotFound            Kind = "NotFound"            // No such keyspace or index. An absent key is no error.
 	Conflict            Kind = "Conflict"            // The object exists with other settings.
 	VersionGone         Kind = "VersionGone"         // The state at that version is no longer kept.
 	NotAllowed          Kind = "NotAllowed"          // The caller has no grant.
@@ -43,6 +43,7 @@ const (
 	KeyspaceClosed      Kind = "KeyspaceClosed"      // An operator or a restore has closed it.
 	TransactionConflict Kind = "TransactionConflict" // Others kept changing the same keys.
 	ConditionFailed     Kind = "ConditionFailed"     // A condition is false, or a lease is lost.
+	IndexNotFilled      Kind = "IndexNotFilled"      // The index answers no query at this version.
 )
 
 func (k Kind) Error() string { return string(k) }
@@ -97,7 +98,7 @@ func (e *Error) Unwrap() error { return e.cause }
 // Retryable reports whether repeating the call is safe and may succeed. It is false for a write
 // that may have been applied, because a new call is a new write.
 func (e *Error) Retryable() bool {
-	return e.Outcome == NotApplied && (isPassing(e) || e.Kind == TransactionConflict)
+	return e.Outcome == NotApplied && (isPassing(e) || e.Kind == TransactionConflict || e.Kind == IndexNotFilled)
 }
 
 func (e *Error) number(name string) uint64 {
@@ -141,7 +142,7 @@ var reasonKinds = map[string]Kind{
 	"TOO_LARGE": TooLarge, "CROSS_ENTITY": CrossEntity, "NOT_INITIALIZED": NotInitialized,
 	"DISK_FULL": DiskFull, "RETRY_WINDOW_PASSED": RetryWindowPassed, "RATE_LIMITED": RateLimited,
 	"QUOTA_EXCEEDED": QuotaExceeded, "KEYSPACE_CLOSED": KeyspaceClosed,
-	"TRANSACTION_ABORTED": TransactionConflict,
+	"TRANSACTION_ABORTED": TransactionConflict, "INDEX_NOT_FILLED": IndexNotFilled,
 }
 
 var codeKinds = map[codes.Code]Kind{

@@ -22,7 +22,7 @@ func replaces(write *v1.Operation) bool { return putOf(write) != nil || write.Ge
 
 // mayFail returns whether a write can fail like a condition.
 func mayFail(write *v1.Operation) bool {
-	return write.GetIncrementWithin() != nil || write.GetTouch() != nil
+	return write.GetIncrementWithin() != nil || write.GetTouch() != nil || write.GetAppend() != nil
 }
 
 // with adds a write. An increment or a touch stays even if a put follows, because it may fail the

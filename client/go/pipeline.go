@@ -35,6 +35,13 @@ const (
 	checksPerLimit = 4
 )
 
+// The features that a request can require. A node that lacks one refuses it, instead of ignoring a field.
+const (
+	featureUnchangedSince = 1 << iota
+	featureIndexQuery
+	featureExpiresAt
+)
+
 // pipeline is one stream. The node's mutex guards its fields.
 type pipeline struct {
 	cancel    context.CancelFunc

@@ -63,6 +63,7 @@ type reading struct {
 	reverse    bool
 	keysOnly   bool
 	resume     []byte
+	query      *v1.IndexQuery
 	cacheBound time.Duration
 	err        error
 
@@ -78,7 +79,15 @@ func readingOf(options []ReadOption) *reading {
 }
 
 // needs returns the features without which a node must refuse the read.
-func (r *reading) needs() uint64 { return min(r.wire.UnchangedSince, 1) }
+func (r *reading) needs() (features uint64) {
+	if r.wire.UnchangedSince != 0 {
+		features |= featureUnchangedSince
+	}
+	if r.query != nil {
+		features |= featureIndexQuery
+	}
+	return features
+}
 
 // At reads the state at a version within the keyspace's history, such as [Client.Snapshot]'s.
 func At(version Version) ReadOption {

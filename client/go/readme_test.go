@@ -76,6 +76,8 @@ func runExamples(seeds string) {
 		return nil
 	}))
 
+	runChatExamples(kv)
+
 	stopping, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	options := coracle.WorkOptions{Concurrency: 8, TimeLimit: time.Minute, Drain: true}
@@ -95,7 +97,42 @@ func runExamples(seeds string) {
 		}
 		fmt.Println(event.Key, event.Entry != nil)
 	}
+	runLockExamples(kv)
+}
 
+func runChatExamples(kv *coracle.Client) {
+	var page []*coracle.Entry
+	var cursor string
+	var err error
+
+	chat := must(kv.CreateKeyspace(ctx, "chat", coracle.KeyspaceOptions{Delimiter: '/'}))
+	body := []byte(`{"author": "ada", "sent_at": 1700000000}`)
+	number := must(chat.Append(ctx, "general/msg/", body, "general/last", coracle.TTL(24*time.Hour)))
+	message := must(chat.Get(ctx, must(coracle.JoinKey("general", "msg", number))))
+	must(chat.Put(ctx, message.Key+"/like/bob", nil, coracle.ExpiresAt(message.ExpiresAt)))
+
+	var next *coracle.AppendNumber
+	check(chat.Transact(ctx, func(tx *coracle.Tx) error {
+		next = tx.Append("general/msg/", body, "general/last")
+		tx.Increment("ada/posts", 1)
+		return nil
+	}))
+	fmt.Println(next.Get(), coracle.SplitKey(message.Key)) // 2 [general msg 1]
+
+	definition := coracle.IndexOptions{Fields: []string{"$.author", "$.sent_at"}, Match: "*/msg/*"}
+	byAuthor := must(chat.CreateIndex(ctx, "by-author", definition))
+
+	page, cursor, err = byAuthor.List(ctx, coracle.Equal("ada"), 50, "", coracle.Reverse())
+	fmt.Println(len(page), cursor, err)
+
+	snapshot := coracle.At(must(chat.Snapshot(ctx)))
+	for entry, err := range chat.Index("by-author").Scan(ctx, coracle.Equal("ada").Gte(1700000000), snapshot) {
+		check(err)
+		fmt.Println(entry.Key, string(entry.Value))
+	}
+}
+
+func runLockExamples(kv *coracle.Client) {
 	lock := must(kv.Lock(ctx, "report", 30*time.Second))
 	check(lock.Run(ctx, func(ctx context.Context) error { // Releases the lock at the end.
 		_, err := lock.Put(ctx, "report/today", []byte("done")) // Also Delete and Batch.

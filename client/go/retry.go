@@ -9,6 +9,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"strings"
 	"sync"
@@ -40,6 +41,8 @@ const (
 	shardsMax = 4096
 	// roundTripMax limits how far a map lengthens the timeouts, as in the Rust client.
 	roundTripMax = 400 * time.Millisecond
+	// timeoutCalls is the long timeout in those of calls: several in a row, each with a failover.
+	timeoutCalls = 6
 )
 
 // call is the state of a call between its attempts.
@@ -88,6 +91,14 @@ func (c *cluster) attemptTimeoutMax() time.Duration { return c.attemptTimeout() 
 
 func (c *cluster) timeout() time.Duration {
 	return cmp.Or(c.config.Timeout, 5*time.Second+60*c.roundTrip())
+}
+
+// withLongTimeout gives a context without a deadline the time of several calls.
+func (c *cluster) withLongTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, min(c.timeout(), math.MaxInt64/timeoutCalls)*timeoutCalls)
 }
 
 // retry is retryWithin for attempts that take their time limit from a context.

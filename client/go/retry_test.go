@@ -51,6 +51,8 @@ type scripted struct {
 	asked    int                                    // The calls of GetMap.
 	watch    func(v1.FeedService_WatchServer) error // Serves each watch.
 	scan     func(v1.KvService_ScanServer) error    // Serves each scan.
+	scanned  *v1.ScanRequest                        // The latest.
+	fills    []*v1.IndexStatus                      // The answers of ListIndexes, of which the last repeats. Nil fails.
 	waits    atomic.Int64                           // The calls of Wait in progress. None is ever answered.
 	// answer is optional. It completes each response after the script's end.
 	answer func(*v1.PipelineRequest, *v1.PipelineResponse)
@@ -83,9 +85,10 @@ func (s *scripted) Watch(stream v1.FeedService_WatchServer) error {
 	return watch(stream)
 }
 
-func (s *scripted) Scan(_ *v1.ScanRequest, stream v1.KvService_ScanServer) error {
+func (s *scripted) Scan(request *v1.ScanRequest, stream v1.KvService_ScanServer) error {
 	s.mu.Lock()
 	scan := s.scan
+	s.scanned = request
 	s.mu.Unlock()
 	return scan(stream)
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/base64"
 	"iter"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -17,6 +18,10 @@ import (
 )
 
 const keyBytesMax = 4 << 10
+
+// positionBytesMax exceeds every place in an index, which has a key and its fields. A cursor with a
+// longer one is damaged.
+const positionBytesMax = 2 * keyBytesMax
 
 // scanRenewAfter is how often a reader asks for a page only to show that it goes on. Shards keep a
 // scan's version for five minutes after each page, and those already received can take longer.
@@ -70,7 +75,7 @@ func (r Range) call(keyspace string) call {
 // Limit ends a scan after this many keys; 0 means all.
 func Limit(keys int) ReadOption { return func(r *reading) { r.limit = uint64(max(keys, 0)) } }
 
-// Reverse scans in descending key order.
+// Reverse scans in descending order.
 func Reverse() ReadOption { return func(r *reading) { r.reverse = true } }
 
 // KeysOnly omits the values of a scan.
@@ -85,6 +90,8 @@ type Page struct {
 	Version Version // At which the whole scan reads.
 	Token   []byte  // For [Resume]. It lasts for five minutes, or the keyspace's history.
 	IsLast  bool
+
+	positions [][]byte // Of the entries of a query, in its index.
 }
 
 func hasSwitched(began, now *routes) bool { return began.switches != now.switches }
@@ -121,7 +128,7 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 			yield(Page{}, r.err)
 			return
 		}
-		scan := &v1.ScanRequest{Keyspace: c.keyspace, Read: r.wire, ResumeToken: r.resume}
+		scan := &v1.ScanRequest{Keyspace: c.keyspace, Read: r.wire, ResumeToken: r.resume, Index: r.query}
 		scan.Limit, scan.Reverse, scan.KeysOnly = r.limit, r.reverse, r.keysOnly
 		scan.Start, scan.End, scan.Prefix = keys.bounds()
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
@@ -131,7 +138,7 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 		pages.call.anyReplica, pages.usesDeadline = r.anyReplica, r.usesDeadline
 		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {
 			if r.needs() != 0 {
-				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-needs", "1")
+				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-needs", strconv.FormatUint(r.needs(), 10))
 			}
 			if readsToEnd {
 				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-reads-to-end", "1")
@@ -151,7 +158,9 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 			scan.ResumeToken = part.ResumeToken
 			page := Page{Version: Version(part.Version), Token: part.ResumeToken, IsLast: part.Done}
 			for _, pair := range part.Entries {
-				page.Entries = append(page.Entries, entryOf(string(pair.Key), pair.Entry))
+				if page.Entries = append(page.Entries, entryOf(string(pair.Key), pair.Entry)); r.query != nil {
+					page.positions = append(page.positions, pair.Position)
+				}
 			}
 			if !yield(page, nil) || part.Done {
 				return
@@ -174,17 +183,17 @@ func (c *Client) scanRenewer(ctx context.Context, keys Range, options []ReadOpti
 	}
 }
 
-// collect returns all entries of a scan, and the version at which it read.
+// collect returns all entries of a scan, and for a query their positions.
 func (c *Client) collect(
 	ctx context.Context, keys Range, options ...ReadOption,
-) (entries []*Entry, version Version, err error) {
+) (entries []*Entry, positions [][]byte, err error) {
 	for page, err := range c.Pages(ctx, keys, options...) {
 		if err != nil {
-			return nil, 0, err
+			return nil, nil, err
 		}
-		entries, version = append(entries, page.Entries...), page.Version
+		entries, positions = append(entries, page.Entries...), append(positions, page.positions...)
 	}
-	return entries, version, nil
+	return entries, positions, nil
 }
 
 // List returns up to limit entries after the cursor, which is "" at first, and the next cursor,
@@ -192,29 +201,38 @@ func (c *Client) collect(
 func (c *Client) List(
 	ctx context.Context, keys Range, limit int, cursor string, options ...ReadOption,
 ) (entries []*Entry, next string, err error) {
-	head := "\x01\x00" // The cursor's format and direction, as in the other clients.
-	if readingOf(options).reverse {
-		head = "\x01\x01"
+	// As in the other clients, a cursor has its format, the direction, and the last key or position.
+	r, head, lastBytesMax := readingOf(options), []byte{1, 0}, keyBytesMax
+	if r.query != nil {
+		head[0], lastBytesMax = 2, positionBytesMax
 	}
+	if r.reverse {
+		head[1] = 1
+	}
+	options = append(slices.Clip(options), Limit(limit+1))
 	decoded, err := base64.RawURLEncoding.DecodeString(cursor)
-	last, hasHead := strings.CutPrefix(string(decoded), head)
+	last, hasHead := strings.CutPrefix(string(decoded), string(head))
 	switch {
 	case limit < 1 || limit > rangeKeysMax:
 		return nil, "", refusal(InvalidArgument, "the limit is %d, must be 1 to %d", limit, rangeKeysMax)
-	case cursor != "" && (err != nil || !hasHead || last == "" || len(last) > keyBytesMax):
-		return nil, "", refusal(InvalidArgument, "the cursor is damaged, or of the other direction")
+	case cursor != "" && (err != nil || !hasHead || last == "" || len(last) > lastBytesMax):
+		return nil, "", refusal(InvalidArgument, "the cursor is damaged, or of the other direction or kind of list")
 	case last == "":
-	case !readingOf(options).reverse:
+	case r.query != nil:
+		options = append(options, func(r *reading) { r.query.After = []byte(last) })
+	case !r.reverse:
 		keys.Start = max(keys.Start, last+"\x00")
 	case keys.End == "" || last < keys.End:
 		keys.End = last
 	}
-	options = append(options[:len(options):len(options)], Limit(limit+1))
-	if entries, _, err = c.collect(ctx, keys, options...); len(entries) > limit {
-		entries = entries[:limit]
-		next = base64.RawURLEncoding.EncodeToString([]byte(head + entries[limit-1].Key))
+	entries, positions, err := c.collect(ctx, keys, options...)
+	if len(entries) <= limit {
+		return entries, "", err
 	}
-	return entries, next, err
+	if last = entries[limit-1].Key; r.query != nil {
+		last = string(positions[limit-1])
+	}
+	return entries[:limit], base64.RawURLEncoding.EncodeToString(append(head, last...)), nil
 }
 
 // Deleted is the progress of deleting a range.

@@ -11,9 +11,9 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"math"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -25,8 +25,6 @@ import (
 const (
 	// rangeKeysMax is the most keys that a commit checks in one range.
 	rangeKeysMax = 10_000
-	// timeoutCalls is the default timeout in those of calls: several runs, each with a failover.
-	timeoutCalls = 6
 	// growthsMax is how often the longest pause between runs grows fourfold, from a run's duration.
 	// Runs that will fail take locks too, so of hundreds of rivals only a few may run at a time.
 	growthsMax = 4
@@ -37,6 +35,8 @@ const (
 // Tx reads and writes the keys of one keyspace during one run of a transaction. Goroutines may
 // share it, but their calls run one at a time, and the transaction's function must wait for them. A
 // failed call spoils the run, even if the caller ignores its error.
+//
+// A transaction cannot query an index. Query before it, and get the keys that matter within it.
 type Tx struct {
 	client *Client
 	run    *run
@@ -55,6 +55,7 @@ type run struct {
 	ranges  []Op
 	writes  map[place]keyWrites
 	written []place // The keys of writes, in the caller's order.
+	appends []Op    // With the later writes to their keys, in the caller's order. They follow writes.
 	pushes  []Op
 	checks  []Op // The caller's conditions.
 	err     error
@@ -76,6 +77,24 @@ func (r *run) enter() (leave func()) {
 func (r *run) knows(at place) bool {
 	_, isRead := r.reads[at]
 	return isRead || slices.ContainsFunc(r.writes[at], replaces)
+}
+
+// appendsTo reports whether one of the run's appends may write a key.
+func (r *run) appendsTo(at place) bool {
+	return slices.ContainsFunc(r.appends, func(op Op) bool { return op.appendsTo(at) })
+}
+
+// readAfterAppend returns the refusal of a read that depends on a number which only the commit draws.
+func readAfterAppend(what string) error {
+	return refusal(InvalidArgument, "an append of this transaction may write %s, and gets its number only "+
+		"at the commit: read it before the append", what)
+}
+
+// noteWritten lists a key among those that the run writes.
+func (r *run) noteWritten(at place) {
+	if _, ok := r.writes[at]; !ok {
+		r.writes[at], r.written = nil, append(r.written, at)
+	}
 }
 
 // isUnreadCounter reports whether the run has only incremented a written key, and so needs no turn.
@@ -100,11 +119,8 @@ func (op Op) scanned() Range {
 //
 // Transactions are strictly serializable. One may use 1,000 keys in 128 entities, and write 4 MiB.
 func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
-	if _, ok := ctx.Deadline(); !ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, min(c.cluster.timeout(), math.MaxInt64/timeoutCalls)*timeoutCalls)
-		defer cancel()
-	}
+	ctx, cancel := c.cluster.withLongTimeout(ctx)
+	defer cancel()
 	deadline, _ := ctx.Deadline()
 	var floor Version
 	var conflict *Error
@@ -187,7 +203,7 @@ func (tx *Tx) finish(own error) *Error {
 // Keyspace returns a handle of the same run for the keys of another keyspace.
 func (tx *Tx) Keyspace(name string) *Tx { return &Tx{tx.client.Keyspace(name), tx.run} }
 
-// Get returns a key's entry, or nil. It sees the run's own writes, with version 0.
+// Get returns a key's entry, or nil. It sees the run's own writes, with version 0 and no expiry.
 func (tx *Tx) Get(key string) (*Entry, error) {
 	defer tx.run.enter()()
 	return tx.get(key)
@@ -195,6 +211,9 @@ func (tx *Tx) Get(key string) (*Entry, error) {
 
 func (tx *Tx) get(key string) (*Entry, error) {
 	r, at := tx.run, place{tx.client.keyspace, key}
+	if r.err == nil && r.appendsTo(at) {
+		r.err = readAfterAppend(strconv.Quote(key))
+	}
 	if !r.knows(at) && r.err == nil {
 		var options []ReadOption
 		if len(r.reads) > 0 || r.version != 0 || r.floor != 0 {
@@ -276,7 +295,10 @@ func versionOf(entry *Entry) Version { return cmp.Or(entry, &Entry{}).Version }
 func (tx *Tx) Scan(keys Range, options ...ReadOption) ([]*Entry, error) {
 	r, how := tx.run, readingOf(options)
 	defer r.enter()()
-	if r.err == nil {
+	isAppended := slices.ContainsFunc(r.appends, func(op Op) bool { return op.appendsWithin(tx.client.keyspace, keys) })
+	if r.err == nil && isAppended {
+		r.err = readAfterAppend("the scanned range")
+	} else if r.err == nil {
 		tx.version()
 	}
 	if r.err != nil {
@@ -361,12 +383,16 @@ func (tx *Tx) Apply(op Op) {
 	switch op.wire.GetKind().(type) {
 	case *v1.Operation_Put, *v1.Operation_PutKeepTtl, *v1.Operation_Delete, *v1.Operation_Touch,
 		*v1.Operation_IncrementClearTtl, *v1.Operation_IncrementKeepTtl, *v1.Operation_IncrementWithin:
-		if _, ok := r.writes[at]; !ok {
-			r.written = append(r.written, at)
+		if r.noteWritten(at); r.appendsTo(at) {
+			r.appends = append(r.appends, Op{keyspace: at.keyspace, wire: &v1.Operation{Key: op.wire.Key, Kind: op.wire.Kind}})
+		} else {
+			r.writes[at] = r.writes[at].with(op.wire)
 		}
-		r.writes[at] = r.writes[at].with(op.wire)
-	case *v1.Operation_Check:
-	default:
+	case *v1.Operation_Append:
+		r.noteWritten(place{op.keyspace, op.counter()})
+		r.appends = append(r.appends, op)
+	}
+	if op.replaced || op.wire == nil {
 		r.err = cmp.Or(r.err, error(refusal(InvalidArgument, "the commit of a transaction returns no entries: use Get")))
 	}
 }
@@ -396,8 +422,13 @@ func (tx *Tx) commit() error {
 			ops = append(ops, Op{keyspace: at.keyspace, wire: &v1.Operation{Key: write.Key, Kind: write.Kind}})
 		}
 	}
-	ops = append(ops, r.ranges...)
+	ops = slices.Concat(ops, r.appends, r.ranges)
 	result, err := tx.client.batch(r.ctx, &call{endsOnAbort: true}, append(ops, r.checks...))
+	for i, op := range ops {
+		if op.number != nil && err == nil {
+			op.number.drawn.Store(uint64(result.Ops[i].Counter))
+		}
+	}
 	// One shard may refuse an increment before another has checked the reads that led to it.
 	var refused *Error
 	isInvalid := errors.As(err, &refused) && refused.Kind == InvalidArgument && refused.Outcome == NotApplied &&

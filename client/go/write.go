@@ -15,17 +15,21 @@ import (
 	v1 "coracle/v1"
 )
 
+// The range of an absolute expiry. A time outside it has mistaken the unit, and is refused.
+const expiresAtMsMin, expiresAtMsMax = 1_000_000_000_000, 253_402_300_799_999
+
 // WriteOption changes a write. One that does not fit the write is refused.
 type WriteOption func(*writing)
 
 type writing struct {
-	condition *v1.Condition
-	ttlMs     uint64
-	keepTTL   bool
-	clearTTL  bool
-	min, max  *int64
-	replaced  bool
-	err       error
+	condition   *v1.Condition
+	ttlMs       uint64
+	expiresAtMs uint64
+	keepTTL     bool
+	clearTTL    bool
+	min, max    *int64
+	replaced    bool
+	err         error
 }
 
 func when(condition *v1.Condition) WriteOption {
@@ -55,7 +59,7 @@ func IfValue(value []byte) WriteOption {
 	return when(&v1.Condition{Kind: &v1.Condition_IfValue{IfValue: value}})
 }
 
-// TTL makes a put expire. With [KeepTTL], and for an increment, it applies only to a new key.
+// TTL makes a put or an append expire. With [KeepTTL], and for an increment, it applies only to a new key.
 func TTL(ttl time.Duration) WriteOption {
 	return func(w *writing) { w.ttlMs, w.err = millis(ttl), cmp.Or(w.err, checkTTL(ttl)) }
 }
@@ -66,6 +70,21 @@ func checkTTL(ttl time.Duration) error {
 		return refusal(InvalidArgument, "the TTL is %v, must be at least 1ms, such as 60*time.Second", ttl)
 	}
 	return nil
+}
+
+// ExpiresAt is [TTL] with a time instead of a span, and also fits a touch with the TTL 0. The zero time
+// sets none, so [Entry.ExpiresAt] can be passed on. A time that has passed makes the key absent.
+func ExpiresAt(at time.Time) WriteOption {
+	return func(w *writing) {
+		if w.expiresAtMs = 0; at.IsZero() {
+			return
+		}
+		if at.Before(time.UnixMilli(expiresAtMsMin)) || at.After(time.UnixMilli(expiresAtMsMax)) {
+			w.err = refusal(InvalidArgument, "the expiry is %v, must be from September 2001 to the year 9999: "+
+				"time.Unix takes seconds, and time.UnixMilli milliseconds", at)
+		}
+		w.expiresAtMs = uint64(at.UnixMilli())
+	}
 }
 
 // KeepTTL makes a put keep the expiry of a key that exists, as an increment does.
@@ -88,6 +107,7 @@ func Replaced() WriteOption { return func(w *writing) { w.replaced = true } }
 type Op struct {
 	keyspace string // For a push, one of the queue's ring, until a batch replaces it.
 	replaced bool
+	number   *AppendNumber // For an append of a transaction, if its caller wants the number.
 	err      error
 	// One of these is set.
 	wire *v1.Operation
@@ -115,7 +135,7 @@ func newOp(key string, options []WriteOption, kind func(*v1.Operation, writing) 
 		option(&w)
 	}
 	op := Op{wire: &v1.Operation{Key: []byte(key), Condition: w.condition}, replaced: w.replaced, err: w.err}
-	if !kind(op.wire, w) || w.clearTTL && (w.keepTTL || w.ttlMs != 0) {
+	if !kind(op.wire, w) || w.clearTTL && (w.keepTTL || w.expires()) || w.ttlMs != 0 && w.expiresAtMs != 0 {
 		op.err = refusal(InvalidArgument, "the options for %q do not fit the write, or each other", key)
 	}
 	return op
@@ -123,12 +143,29 @@ func newOp(key string, options []WriteOption, kind func(*v1.Operation, writing) 
 
 func (w writing) isBounded() bool { return w.min != nil || w.max != nil }
 
-func (w writing) isPlain() bool { return !w.isBounded() && w.ttlMs == 0 && !w.keepTTL && !w.clearTTL }
+func (w writing) expires() bool { return w.ttlMs != 0 || w.expiresAtMs != 0 }
+
+func (w writing) isPlain() bool { return !w.isBounded() && !w.expires() && !w.keepTTL && !w.clearTTL }
+
+// expiresAtMs returns the operation's absolute expiry, or 0.
+func (op Op) expiresAtMs() uint64 {
+	w := op.wire
+	return cmp.Or(putOf(w).GetExpiresAtMs(), w.GetTouch().GetExpiresAtMs(), w.GetAppend().GetExpiresAtMs(),
+		w.GetIncrementKeepTtl().GetExpiresAtMs(), w.GetIncrementWithin().GetExpiresAtMs())
+}
+
+// needsOf returns the features without which a node must refuse a batch.
+func needsOf(ops []Op) uint64 {
+	if slices.ContainsFunc(ops, func(op Op) bool { return op.expiresAtMs() != 0 }) {
+		return featureExpiresAt
+	}
+	return 0
+}
 
 // Put is [Client.Put] as an operation.
 func Put(key string, value []byte, options ...WriteOption) Op {
 	return newOp(key, options, func(op *v1.Operation, w writing) bool {
-		put := &v1.PutOperation{Value: value, TtlMs: w.ttlMs}
+		put := &v1.PutOperation{Value: value, TtlMs: w.ttlMs, ExpiresAtMs: w.expiresAtMs}
 		if op.Kind = (&v1.Operation_Put{Put: put}); w.keepTTL {
 			op.Kind = &v1.Operation_PutKeepTtl{PutKeepTtl: put}
 		}
@@ -151,10 +188,10 @@ func Increment(key string, by int64, options ...WriteOption) Op {
 		case w.clearTTL:
 			op.Kind = &v1.Operation_IncrementClearTtl{IncrementClearTtl: &v1.IncrementOperation{By: by}}
 		case w.isBounded():
-			within := &v1.IncrementWithinOperation{By: by, TtlMs: w.ttlMs, Min: w.min, Max: w.max}
+			within := &v1.IncrementWithinOperation{By: by, TtlMs: w.ttlMs, ExpiresAtMs: w.expiresAtMs, Min: w.min, Max: w.max}
 			op.Kind = &v1.Operation_IncrementWithin{IncrementWithin: within}
 		default:
-			keeping := &v1.IncrementKeepTtlOperation{By: by, TtlMs: w.ttlMs}
+			keeping := &v1.IncrementKeepTtlOperation{By: by, TtlMs: w.ttlMs, ExpiresAtMs: w.expiresAtMs}
 			op.Kind = &v1.Operation_IncrementKeepTtl{IncrementKeepTtl: keeping}
 		}
 		return !w.replaced && !(w.clearTTL && w.isBounded())
@@ -164,7 +201,10 @@ func Increment(key string, by int64, options ...WriteOption) Op {
 // Touch is [Client.Touch] as an operation.
 func Touch(key string, ttl time.Duration, options ...WriteOption) Op {
 	touch := newOp(key, options, func(op *v1.Operation, w writing) bool {
-		op.Kind = &v1.Operation_Touch{Touch: &v1.TouchOperation{TtlMs: millis(ttl)}}
+		op.Kind = &v1.Operation_Touch{Touch: &v1.TouchOperation{TtlMs: millis(ttl), ExpiresAtMs: w.expiresAtMs}}
+		if ttl == 0 {
+			w.expiresAtMs = 0
+		}
 		return w.isPlain() && !w.replaced
 	})
 	if ttl != 0 {
@@ -202,7 +242,7 @@ type OpResult struct {
 	ConditionFailed bool
 	Current         *Entry // If the condition failed and the key exists.
 	ValueLeftOut    bool   // Current lacks its value.
-	Counter         int64  // The sum of an increment.
+	Counter         int64  // The sum of an increment, or the number of an append.
 }
 
 // Counted is the result of [Client.TryIncrement].
@@ -222,8 +262,8 @@ func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption)
 	return c.single(ctx, Delete(key, options...))
 }
 
-// Touch gives a key a new TTL, or with 0 none, and so a new version. It fails with
-// [ConditionFailed] if the key is absent.
+// Touch gives a key a new TTL, and so a new version. With 0 the key gets none, or the time of
+// [ExpiresAt]. It fails with [ConditionFailed] if the key is absent.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, options ...WriteOption) (Result, error) {
 	return c.single(ctx, Touch(key, ttl, options...))
 }
@@ -239,8 +279,8 @@ func (c *Client) Increment(ctx context.Context, key string, by int64, options ..
 }
 
 // TryIncrement is [Client.Increment] that also returns the key's expiry, as a rate limiter needs. A
-// sum that is out of bounds is no error. A key that exists without an expiry gets the [TTL] too, by
-// a second write, so a limit ends even if something else has created its key.
+// sum that is out of bounds is no error. A key that exists without an expiry gets the [TTL] or
+// [ExpiresAt] too, by a second write, so a limit ends even if something else has created its key.
 func (c *Client) TryIncrement(ctx context.Context, key string, by int64, options ...WriteOption) (Counted, error) {
 	var counted Counted
 	increment := Increment(key, by, options...)
@@ -255,10 +295,11 @@ func (c *Client) TryIncrement(ctx context.Context, key string, by int64, options
 		counted = Counted{true, result.Ops[0].Counter, result.ExpiresAt(0)}
 	}
 	ttlMs := cmp.Or(increment.wire.GetIncrementWithin().GetTtlMs(), increment.wire.GetIncrementKeepTtl().GetTtlMs())
-	if ttl := time.Duration(ttlMs) * time.Millisecond; counted.ExpiresAt.IsZero() && ttl != 0 && version != 0 {
+	ttl, end := time.Duration(ttlMs)*time.Millisecond, expiryOf(increment.expiresAtMs())
+	if counted.ExpiresAt.IsZero() && (ttl != 0 || !end.IsZero()) && version != 0 {
 		// A failure is no error, because the increment has been decided, and the next one tries again.
-		if touched, err := c.Touch(ctx, key, ttl, IfVersion(version)); err == nil {
-			counted.ExpiresAt = touched.Version.Time().Add(ttl)
+		if touched, err := c.Touch(ctx, key, ttl, ExpiresAt(end), IfVersion(version)); err == nil {
+			counted.ExpiresAt = cmp.Or(end, touched.Version.Time().Add(ttl))
 		} else if touched.Current != nil {
 			counted.ExpiresAt = touched.Current.ExpiresAt
 		}
@@ -297,13 +338,14 @@ func (c *Client) single(ctx context.Context, op Op) (Result, error) {
 // Batch applies up to 1,000 operations on any keys atomically, at one version. If a condition is
 // false, it writes nothing and fails with [ConditionFailed]. It is cheapest within one entity.
 // Otherwise all entities but one are locked meanwhile. The client learns which entities are busy, and
-// spares one of those. Keyspaces of several rings fail with [InvalidArgument] and the reason CROSS_RING.
+// spares one of those, or that of an [Append]. Keyspaces of several rings fail with [InvalidArgument]
+// and the reason CROSS_RING.
 func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
 	return c.batch(ctx, &call{}, ops)
 }
 
 // batch is Batch for a call that may have settings already.
-func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error) {
+func (c *Client) batch(ctx context.Context, call *call, ops []Op) (result Result, err error) {
 	if len(ops) == 0 {
 		return Result{}, refusal(InvalidArgument, "a batch needs at least one operation")
 	}
@@ -339,9 +381,12 @@ func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error
 		return Result{}, err
 	}
 	c.cluster.cache.forget(ops)
-	defer c.cluster.cache.forget(ops)
+	defer func() {
+		c.cluster.cache.forget(ops)
+		c.cluster.cache.forgetAppended(ops, result, err)
+	}()
 	if isLocal {
-		result, err := c.write(ctx, call, ops)
+		result, err = c.write(ctx, call, ops)
 		if !errors.Is(err, CrossEntity) || err.(*Error).Outcome != NotApplied {
 			return result, err
 		}
@@ -362,7 +407,7 @@ func (c *Client) write(ctx context.Context, call *call, ops []Op) (Result, error
 	}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		write.RequestId = c.cluster.requestID(call)
-		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Write{Write: write}}
+		return &v1.PipelineRequest{Needs: needsOf(ops), Operation: &v1.PipelineRequest_Write{Write: write}}
 	})
 	if err != nil {
 		return Result{}, err
@@ -394,7 +439,7 @@ func (c *Client) commit(ctx context.Context, call *call, ops []Op) (Result, erro
 	call.span = Span{"commit", call.keyspace, len(ops)}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		commit.RequestId = c.cluster.requestID(call)
-		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Commit{Commit: commit}}
+		return &v1.PipelineRequest{Needs: needsOf(ops), Operation: &v1.PipelineRequest_Commit{Commit: commit}}
 	})
 	if e, ok := err.(*Error); ok {
 		if item := int(e.number("item")); e.Metadata["item"] != "" && item <= home {
@@ -438,11 +483,15 @@ func (c *Client) resultOf(ops []Op, response batchResponse) (result Result, err 
 			}
 			result.expiries[i] = expiryOf(r.ExpiresAtMs)
 		}
-		if r.ConditionFailed && failed.key() == nil {
+		// A false condition says more than an append that has failed beside it.
+		if r.ConditionFailed && (failed.key() == nil || failed.isAppend() && !ops[i].isAppend()) {
 			failed = ops[i]
 		}
 	}
-	if !response.GetApplied() {
+	if !response.GetApplied() && failed.isAppend() {
+		return result, refusal(ConditionFailed, "the counter %q is behind the keys under %q, so nothing was "+
+			"written: set it to their highest number", failed.counter(), failed.key())
+	} else if !response.GetApplied() {
 		e := refusal(ConditionFailed, "the condition on %q is false, and nothing was written", failed.key())
 		if kind, ok := failed.wire.GetCondition().GetKind().(*v1.Condition_IfVersion); ok && kind.IfVersion == 0 {
 			e.Message += ": no key has version 0, so use IfAbsent"
