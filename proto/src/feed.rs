@@ -77,7 +77,15 @@ pub fn check_log_off(keyspace: &str) -> Result<(), Fault> {
 fn check_arcs(arcs: &[v1::ArcVersion]) -> Result<(), Fault> {
     if arcs.len() > ARCS_MAX {
         let (max, got) = (ARCS_MAX as u64, arcs.len() as u64);
-        let error = LimitError { limit: "ARCS_MAX", field: "arcs", unit: "arcs", min: 0, max, got };
+        let error = LimitError {
+            limit: "ARCS_MAX",
+            field: "arcs",
+            unit: "arcs",
+            min: 0,
+            max,
+            got,
+            mistake: None,
+        };
         return Err(error.into());
     }
     let mut previous: Option<Arc> = None;

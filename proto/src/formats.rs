@@ -9,6 +9,7 @@
 //! versions have gates. Each release raises the floor, and deletes its predecessor's gates.
 
 use crate::reason::{Fault, Reason};
+use crate::{limits, v1};
 
 /// The newest version of the previous release, which needs no finalizing.
 pub const FLOOR: u32 = 6;
@@ -18,6 +19,12 @@ pub const FLOOR: u32 = 6;
 pub const SAFE_DEFAULTS: u32 = 7;
 /// Adds the release of a task, which a leader of 0.6.0 would take for a failure.
 pub const TASK_RELEASE: u32 = 7;
+/// Adds indexes: their definitions in the map and the log, and their entries in the stores.
+pub const INDEXES: u32 = 7;
+/// Adds the append.
+pub const APPENDS: u32 = 7;
+/// Adds the writes with an absolute expiry.
+pub const EXPIRES_AT: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 
@@ -38,6 +45,26 @@ pub fn require(active: u32, needed: u32, what: &str) -> Result<(), Fault> {
          then run `coracle upgrade finalize`"
     );
     Err(Fault::new(Reason::Unsupported, message))
+}
+
+/// Refuses a put that the `active` version cannot store.
+pub fn require_for_put(active: u32, put: &v1::PutRequest) -> Result<(), Fault> {
+    require_for_expiry(active, put.expires_at_ms)
+}
+
+/// Refuses an operation of a batch that the `active` version cannot store.
+pub fn require_for_operation(active: u32, operation: &v1::Operation) -> Result<(), Fault> {
+    if let Some(v1::operation::Kind::Append(_)) = operation.kind {
+        require(active, APPENDS, "an append")?;
+    }
+    require_for_expiry(active, limits::expiry_of(operation).1)
+}
+
+fn require_for_expiry(active: u32, expires_at_ms: u64) -> Result<(), Fault> {
+    match expires_at_ms {
+        0 => Ok(()),
+        _ => require(active, EXPIRES_AT, "an absolute expiry"),
+    }
 }
 
 #[cfg(test)]

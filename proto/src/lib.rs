@@ -63,7 +63,13 @@ pub mod layout;
 
 pub mod survival;
 
+pub mod key_parts;
+
+pub mod append;
+
 pub mod token;
+
+pub mod index;
 
 pub mod delete_range;
 

@@ -1,6 +1,7 @@
 //! Defines and checks the limits that client and server share. Each states its reason and what
 //! happens beyond it. Queue sizes and memory budgets are settings of one side and live there.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +28,17 @@ pub const VALUE_BYTES_MAX: usize = MIB;
 /// Maximum TTL. A hundred years keeps every expiry within a version's 48 bits of milliseconds.
 /// Beyond: `TOO_LARGE`; 0 means no expiry.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Earliest absolute expiry, in 2001. A lower number is a time in seconds or a duration, and would
+/// delete its key at once. Below it: `INVALID_ARGUMENT`; 0 means no expiry.
+pub const EXPIRES_AT_MS_MIN: u64 = 1_000_000_000_000;
+
+/// Latest absolute expiry, the end of the year 9999, which fits a version's 48 bits of
+/// milliseconds. A time in microseconds exceeds it. Beyond: `TOO_LARGE`.
+pub const EXPIRES_AT_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Digits of a number in a key, enough for any `u64`. An append's prefix must leave room for them.
+pub const KEY_NUMBER_DIGITS: usize = 20;
 
 // --- batches -----------------------------------------------------------------------------------
 
@@ -97,6 +109,40 @@ pub const SCAN_PAGE_BYTES: usize = MIB;
 /// Maximum entries per page, since tiny entries use far more memory than their size. The page ends
 /// there.
 pub const SCAN_PAGE_ENTRIES: usize = 4_096;
+
+// --- indexes -----------------------------------------------------------------------------------
+
+/// Maximum indexes per keyspace. Each can add two records to every write. Beyond: `TOO_LARGE`.
+pub const INDEXES_MAX: usize = 8;
+
+/// Maximum indexes per cluster, since every shard map includes them all. Beyond: `TOO_LARGE`.
+pub const CLUSTER_INDEXES_MAX: usize = 1_000;
+
+/// Maximum fields per index, which bounds the size of an entry. Beyond: `TOO_LARGE`.
+pub const INDEX_FIELDS_MAX: usize = 4;
+
+/// Maximum size of a field, and of a `match`, in a definition. Beyond: `TOO_LARGE`.
+pub const INDEX_PATTERN_BYTES_MAX: usize = 128;
+
+/// Maximum members in a field's path, which is also the depth to which apply recurses in a value.
+/// It skips other members at any depth. Beyond: `INVALID_ARGUMENT`.
+pub const INDEX_DEPTH_MAX: usize = 8;
+
+/// Bytes of a text that an entry holds, and by which it is ordered. Part of the stored format.
+/// Beyond: a query reads every key with that beginning, and compares the whole text.
+pub const INDEX_TEXT_BYTES: usize = 256;
+
+/// Maximum significant digits of an indexed number; 256 bits have 78. Part of the stored format.
+/// Beyond: the key is left out, and a query gets `INVALID_ARGUMENT`.
+pub const INDEX_DIGITS_MAX: usize = 128;
+
+/// Maximum power of ten of an indexed number's first digit, with either sign. An entry has 16 bits
+/// for it. Beyond: as for [`INDEX_DIGITS_MAX`].
+pub const INDEX_EXPONENT_MAX: i64 = 32_000;
+
+/// Maximum size of an entry: the index's id, texts in which every byte is escaped, and the key.
+pub const INDEX_ENTRY_BYTES_MAX: usize =
+    4 + INDEX_FIELDS_MAX * (2 * INDEX_TEXT_BYTES + 2) + 1 + KEY_BYTES_MAX;
 
 // --- delete-ranges -----------------------------------------------------------------------------
 
@@ -222,7 +268,7 @@ pub const LEARNERS_MAX: u32 = 8;
 pub const NODES_MAX: usize = 1_000;
 
 /// Maximum encoded shard map. Fits all shards with seven replicas each, plus a thousand nodes and
-/// keyspaces with long names.
+/// keyspaces with long names, and all indexes.
 const SHARD_MAP_BYTES_MAX: usize = 4 * MIB;
 
 // --- backups and restores ----------------------------------------------------------------------
@@ -247,8 +293,8 @@ pub const SESSION_SHARDS_MAX: usize = SHARDS_MAX;
 /// Maximum encoded session token: 24 bytes per shard plus framing. Beyond: `TOO_LARGE`.
 pub const SESSION_TOKEN_BYTES_MAX: usize = SESSION_SHARDS_MAX * 24 + 32;
 
-/// Maximum encoded scan token: one key plus framing. Beyond: `TOO_LARGE`.
-pub const SCAN_TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 64;
+/// Maximum encoded scan token: one key or entry of an index, plus framing. Beyond: `TOO_LARGE`.
+pub const SCAN_TOKEN_BYTES_MAX: usize = INDEX_ENTRY_BYTES_MAX + 64;
 
 /// Maximum encoded delete token: each open arc with its key, plus framing. Beyond: `TOO_LARGE`.
 pub const DELETE_TOKEN_BYTES_MAX: usize = DELETE_RANGE_ARCS_MAX * (KEY_BYTES_MAX + 24) + 72;
@@ -280,8 +326,7 @@ const fn max_of(sizes: &[usize]) -> usize {
 // --- checks ------------------------------------------------------------------------------------
 
 /// A violated limit, with enough detail for the caller to act on.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field} has {got} {unit}, must have {min} to {max} ({limit})")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 pub struct LimitError {
     /// Name of the constant in this module.
     pub limit: &'static str,
@@ -295,6 +340,18 @@ pub struct LimitError {
     pub max: u64,
     /// The actual value.
     pub got: u64,
+    /// The whole message, if the field is wrong whatever its size. Only `field` is then set.
+    pub mistake: Option<&'static str>,
+}
+
+impl fmt::Display for LimitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LimitError { limit, field, unit, min, max, got, mistake } = self;
+        match mistake {
+            Some(mistake) => f.write_str(mistake),
+            None => write!(f, "{field} has {got} {unit}, must have {min} to {max} ({limit})"),
+        }
+    }
 }
 
 impl LimitError {
@@ -343,6 +400,40 @@ pub fn check_ttl(ttl_ms: u64) -> Result<(), LimitError> {
     check_ms("TTL_MAX", "ttl_ms", ttl_ms, TTL_MAX)
 }
 
+/// Checks a write's TTL and absolute expiry, of which at most one may differ from 0.
+pub fn check_expiry(ttl_ms: u64, expires_at_ms: u64) -> Result<(), LimitError> {
+    let field = "expires_at_ms";
+    match expires_at_ms {
+        0 => check_ttl(ttl_ms),
+        _ if ttl_ms != 0 => mistake(field, "a write has a TTL and an absolute expiry: give one"),
+        1..EXPIRES_AT_MS_MIN => mistake(
+            field,
+            "the absolute expiry is below 10^12, and so looks like seconds or a duration: give \
+             milliseconds since 1970",
+        ),
+        EXPIRES_AT_MS_MIN..=EXPIRES_AT_MS_MAX => Ok(()),
+        got => {
+            let (limit, min, max) = ("EXPIRES_AT_MS_MAX", EXPIRES_AT_MS_MIN, EXPIRES_AT_MS_MAX);
+            Err(LimitError { limit, field, unit: "ms", min, max, got, mistake: None })
+        }
+    }
+}
+
+/// Returns an operation's `ttl_ms` and `expires_at_ms`, which are 0 for a kind without them.
+pub fn expiry_of(operation: &v1::Operation) -> (u64, u64) {
+    use v1::operation::Kind;
+    match &operation.kind {
+        Some(Kind::Put(it) | Kind::PutKeepTtl(it)) => (it.ttl_ms, it.expires_at_ms),
+        Some(Kind::IncrementKeepTtl(it)) => (it.ttl_ms, it.expires_at_ms),
+        Some(Kind::IncrementWithin(it)) => (it.ttl_ms, it.expires_at_ms),
+        Some(Kind::Touch(it)) => (it.ttl_ms, it.expires_at_ms),
+        Some(Kind::Append(it)) => (it.ttl_ms, it.expires_at_ms),
+        Some(Kind::Delete(_) | Kind::Check(_) | Kind::Get(_))
+        | Some(Kind::Increment(_) | Kind::IncrementClearTtl(_))
+        | None => (0, 0),
+    }
+}
+
 /// Checks a keyspace's history; 0 means that only the newest version is readable.
 pub fn check_history(history_ms: u64) -> Result<(), LimitError> {
     check_ms("HISTORY_MAX", "history_ms", history_ms, HISTORY_MAX)
@@ -358,7 +449,7 @@ pub fn check_condition(condition: Option<&v1::Condition>) -> Result<(), LimitErr
 pub fn check_put(request: &v1::PutRequest) -> Result<(), LimitError> {
     check_key(&request.key)?;
     check_value(&request.value)?;
-    check_ttl(request.ttl_ms)?;
+    check_expiry(request.ttl_ms, request.expires_at_ms)?;
     check_condition(request.condition.as_ref())
 }
 
@@ -430,15 +521,34 @@ fn check_operation(operation: &v1::Operation) -> Result<usize, LimitError> {
     match &operation.kind {
         Some(v1::operation::Kind::Put(put) | v1::operation::Kind::PutKeepTtl(put)) => {
             check_value(&put.value)?;
-            check_ttl(put.ttl_ms)?;
             bytes += put.value.len();
         }
-        Some(v1::operation::Kind::IncrementKeepTtl(increment)) => check_ttl(increment.ttl_ms)?,
-        Some(v1::operation::Kind::IncrementWithin(increment)) => check_ttl(increment.ttl_ms)?,
-        Some(v1::operation::Kind::Touch(touch)) => check_ttl(touch.ttl_ms)?,
+        Some(v1::operation::Kind::Append(append)) => {
+            check_append(operation, append)?;
+            bytes += KEY_NUMBER_DIGITS + append.counter.len() + append.value.len();
+        }
         _ => {}
     }
+    let (ttl_ms, expires_at_ms) = expiry_of(operation);
+    check_expiry(ttl_ms, expires_at_ms)?;
     Ok(bytes)
+}
+
+fn check_append(operation: &v1::Operation, append: &v1::AppendOperation) -> Result<(), LimitError> {
+    let (prefix, counter) = (&operation.key[..], &append.counter[..]);
+    let prefix_max = KEY_BYTES_MAX - KEY_NUMBER_DIGITS;
+    check("KEY_BYTES_MAX", "prefix", "bytes", prefix.len(), KEY_BYTES_MIN, prefix_max)?;
+    check_key(counter).map_err(|error| LimitError { field: "counter", ..error })?;
+    check_value(&append.value)?;
+    if operation.condition.is_some() {
+        return mistake("condition", "an append takes no condition: add a check to its batch");
+    }
+    let is_number =
+        |rest: &[u8]| rest.len() == KEY_NUMBER_DIGITS && rest.iter().all(u8::is_ascii_digit);
+    if counter.strip_prefix(prefix).is_some_and(is_number) {
+        return mistake("counter", "an append's counter is one of its numbered keys: use another");
+    }
+    Ok(())
 }
 
 /// Checks the keys of a `BatchGet`. An empty list is allowed.
@@ -457,8 +567,18 @@ pub fn check_scan(request: &v1::ScanRequest) -> Result<(), LimitError> {
     check_bound("start", &request.start)?;
     check_bound("end", &request.end)?;
     check_bound("prefix", &request.prefix)?;
+    if let Some(query) = &request.index {
+        check_query(query)?;
+    }
     let (token_bytes, max) = (request.resume_token.len(), SCAN_TOKEN_BYTES_MAX);
     check("SCAN_TOKEN_BYTES_MAX", "resume_token", "bytes", token_bytes, 0, max)
+}
+
+/// Checks the sizes in a query, which goes to every shard.
+fn check_query(query: &v1::IndexQuery) -> Result<(), LimitError> {
+    check("KEYSPACE_NAME_MAX", "index.name", "bytes", query.name.len(), 1, KEYSPACE_NAME_MAX)?;
+    let bytes = prost::Message::encoded_len(query);
+    check("VALUE_BYTES_MAX", "index", "bytes", bytes, 0, VALUE_BYTES_MAX)
 }
 
 /// Checks all limits of a delete-range, except the number of keys in the range.
@@ -538,10 +658,14 @@ fn check_ms(
     if got <= max {
         return Ok(());
     }
-    Err(LimitError { limit, field, unit: "ms", min: 0, max, got })
+    Err(LimitError { limit, field, unit: "ms", min: 0, max, got, mistake: None })
 }
 
-fn check(
+fn mistake(field: &'static str, message: &'static str) -> Result<(), LimitError> {
+    Err(LimitError { field, mistake: Some(message), ..LimitError::default() })
+}
+
+pub(crate) fn check(
     limit: &'static str,
     field: &'static str,
     unit: &'static str,
@@ -553,5 +677,5 @@ fn check(
         return Ok(());
     }
     let (min, max, got) = (min as u64, max as u64, got as u64);
-    Err(LimitError { limit, field, unit, min, max, got })
+    Err(LimitError { limit, field, unit, min, max, got, mistake: None })
 }

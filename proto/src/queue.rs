@@ -441,7 +441,7 @@ fn if_version(version: u64) -> Option<v1::Condition> {
 }
 
 fn put(key: Bytes, value: Bytes, ttl_ms: u64) -> v1::Operation {
-    let put = v1::PutOperation { value, ttl_ms };
+    let put = v1::PutOperation { value, ttl_ms, expires_at_ms: 0 };
     v1::Operation { key, condition: None, kind: Some(operation::Kind::Put(put)) }
 }
 

@@ -39,6 +39,8 @@ pub mod metadata {
     pub const NODE: &str = "node";
     /// The keyspace's name.
     pub const KEYSPACE: &str = "keyspace";
+    /// The name of the keyspace's index.
+    pub const INDEX_NAME: &str = "index_name";
     /// Name of the exceeded constant in [`crate::limits`], or of the rate limit or quota.
     pub const LIMIT: &str = "limit";
     /// The allowed maximum.
@@ -268,6 +270,10 @@ reasons! {
     UnknownKeyspace = "UNKNOWN_KEYSPACE", NotFound, Never, NotApplied, Refusal;
     /// A keyspace of that name already exists with other settings.
     KeyspaceExists = "KEYSPACE_EXISTS", AlreadyExists, Never, NotApplied, Refusal;
+    /// The index does not exist. The node tries to refresh its map before reporting this.
+    IndexNotFound = "INDEX_NOT_FOUND", NotFound, Never, NotApplied, Refusal;
+    /// The index was not yet filled at the query's version.
+    IndexNotFilled = "INDEX_NOT_FILLED", FailedPrecondition, Never, NotApplied, Refusal;
     /// The shard does not exist.
     UnknownShard = "UNKNOWN_SHARD", NotFound, Never, NotApplied, Refusal;
     /// The node does not exist.
@@ -529,6 +535,9 @@ impl Fault {
 
 impl From<LimitError> for Fault {
     fn from(error: LimitError) -> Fault {
+        if let Some(mistake) = error.mistake {
+            return Fault::invalid(error.field, mistake);
+        }
         let reason = if error.is_too_large() { Reason::TooLarge } else { Reason::InvalidArgument };
         Fault::new(reason, error.to_string())
             .with(metadata::FIELD, error.field)

@@ -38,9 +38,9 @@ pub use delta::DeltaError;
 use descriptor::check_count;
 pub use descriptor::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DEFAULT_RING_ID, DELETED_KEYSPACE_PREFIX, Epoch,
-    Keyspace, KeyspaceId, META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId,
-    ReplicaRole, RingId, SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError,
-    fenced_name, split_fence,
+    HIDDEN_BIT, Keyspace, KeyspaceId, META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica,
+    ReplicaId, ReplicaRole, RingId, SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId,
+    ShardMapError, fenced_name, index_not_found, split_fence,
 };
 pub use marked::MarkedMap;
 pub use ring_view::Ring;
@@ -98,8 +98,10 @@ pub struct ShardMap {
     is_held: bool,
 }
 
-// The generated `v1::Ring` has no floats, and lacks the derive only because it contains a list.
+// The generated `v1::Ring` and `v1::Keyspace` have no floats, and lack the derive only because they
+// contain lists.
 impl Eq for ShardMap {}
+impl Eq for v1::Keyspace {}
 
 impl ShardMap {
     /// Validates an untrusted map, whose lists may be in any order. Never panics.

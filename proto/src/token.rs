@@ -8,10 +8,12 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::limits::{
-    KEY_BYTES_MAX, SCAN_TOKEN_BYTES_MAX, SESSION_SHARDS_MAX, SESSION_TOKEN_BYTES_MAX,
+    INDEX_ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_TOKEN_BYTES_MAX, SESSION_SHARDS_MAX,
+    SESSION_TOKEN_BYTES_MAX,
 };
 use crate::reason::{Fault, Reason, metadata};
 use crate::shard_map::{KeyspaceId, ShardId, ShardMap};
@@ -247,13 +249,14 @@ pub struct ScanToken {
     pub version: u64,
     /// The scanned keyspace.
     pub keyspace: KeyspaceId,
-    /// The last key that was delivered; empty before the first.
+    /// The last key that was delivered, or in a query its entry in the index; empty before the
+    /// first.
     pub last_key: Bytes,
     /// Keys left under the scan's limit; `None` without a limit.
     pub remaining: Option<u64>,
     /// Whether the scan is in descending order.
     pub reverse: bool,
-    /// Hash of range, limit and direction: see [`scan_digest`].
+    /// Hash of range or query, limit and direction: see [`scan_digest`].
     pub digest: u64,
 }
 
@@ -287,7 +290,11 @@ impl ScanToken {
             return Err(TokenError::OtherScan("direction"));
         }
         if self.digest != scan_digest(request) {
-            return Err(TokenError::OtherScan("range or limit"));
+            let what = if request.index.is_some() { "query or limit" } else { "range or limit" };
+            return Err(TokenError::OtherScan(what));
+        }
+        if request.index.is_none() && self.last_key.len() > KEY_BYTES_MAX {
+            return Err(TokenError::Damaged("key too long"));
         }
         Ok(())
     }
@@ -295,9 +302,9 @@ impl ScanToken {
     /// Encodes the token.
     ///
     /// # Panics
-    /// If the last key exceeds the key size limit.
+    /// If the last key exceeds the size limit of an index's entry.
     pub fn encode(&self) -> Bytes {
-        assert!(self.last_key.len() <= KEY_BYTES_MAX, "last key exceeds KEY_BYTES_MAX");
+        assert!(self.last_key.len() <= INDEX_ENTRY_BYTES_MAX, "last key exceeds the longest entry");
         let mut out = begin_frame(KIND_SCAN, 31 + self.last_key.len());
         out.put_u8(self.reverse.into());
         out.put_u8(self.remaining.is_some().into());
@@ -319,7 +326,7 @@ impl ScanToken {
         }
         let (version, keyspace) = (body.u64()?, KeyspaceId(body.u32()?));
         let digest = body.u64()?;
-        if body.0.len() > KEY_BYTES_MAX {
+        if body.0.len() > INDEX_ENTRY_BYTES_MAX {
             return Err(TokenError::Damaged("key too long"));
         }
         let (last_key, remaining) = (Bytes::copy_from_slice(body.0), limited.then_some(remaining));
@@ -328,7 +335,7 @@ impl ScanToken {
 }
 
 /// Hashes the parameters that must not change between pages: XXH3-64 over the length-prefixed
-/// start, end and prefix, then limit and direction.
+/// start, end and prefix, then limit and direction, and then the encoded query, if any.
 pub fn scan_digest(request: &v1::ScanRequest) -> u64 {
     let mut hash = Xxh3::new();
     for bound in [&request.start, &request.end, &request.prefix] {
@@ -337,6 +344,11 @@ pub fn scan_digest(request: &v1::ScanRequest) -> u64 {
     }
     hash.update(&request.limit.to_be_bytes());
     hash.update(&[request.reverse.into()]);
+    if let Some(query) = &request.index {
+        // Only nodes set the id.
+        let query = v1::IndexQuery { id: 0, ..v1::IndexQuery::clone(query) };
+        hash.update(&query.encode_length_delimited_to_vec());
+    }
     hash.digest()
 }
 

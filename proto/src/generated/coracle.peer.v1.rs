@@ -248,7 +248,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 31, 32"
+        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 31, 32, 33, 34"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -353,6 +353,12 @@ pub mod cluster_command {
         /// ChangedArcs.
         #[prost(message, tag = "32")]
         FindChanges(super::FindChanges),
+        /// A coracle.v1.CreateIndexRequest for the controller. The response is a coracle.v1.Index.
+        #[prost(bytes, tag = "33")]
+        CreateIndex(::prost::bytes::Bytes),
+        /// A coracle.v1.DropIndexRequest for the controller. The response is a coracle.v1.Index.
+        #[prost(bytes, tag = "34")]
+        DropIndex(::prost::bytes::Bytes),
     }
 }
 /// A committed log entry that holds a sampled write.

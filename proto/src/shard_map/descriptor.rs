@@ -68,6 +68,9 @@ pub const DELETED_KEYSPACE_PREFIX: &str = "_deleted-";
 pub const DEFAULT_KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// See [`DEFAULT_KEYSPACE`].
 pub const DEFAULT_KEYSPACE_NAME: &str = "default";
+/// The bit that is set in the id under which a keyspace's indexes keep their entries, and in no id
+/// of the map.
+pub const HIDDEN_BIT: u32 = 1 << 31;
 
 /// Role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -160,6 +163,9 @@ pub struct Keyspace {
     pub lost_before: u64,
     /// Whether shards keep no change log for the keyspace.
     pub change_log_off: bool,
+    /// Its indexes by ascending id. They stay unparsed, so that a client can use a map with fields
+    /// of a newer version.
+    pub indexes: Vec<v1::Index>,
 }
 
 /// A node's entry in the map. Unknown addresses are empty.
@@ -405,6 +411,12 @@ impl Keyspace {
         if self.change_log_off { Err(crate::feed::log_off(&self.name)) } else { Ok(()) }
     }
 
+    /// Looks up an index, or fails with `INDEX_NOT_FOUND`.
+    pub fn index(&self, name: &str) -> Result<&v1::Index, Fault> {
+        let found = self.indexes.iter().find(|index| index.name == name);
+        found.ok_or_else(|| index_not_found(&self.name, name))
+    }
+
     /// Checks a request's fence, which is 0 if it names none. An open keyspace refuses every fence,
     /// and so the late requests of a restore that has ended.
     pub fn check_fence(&self, fence: u64) -> Result<(), Fault> {
@@ -502,6 +514,9 @@ impl Keyspace {
             let why = "system and default must have the reserved ids 0 and 1";
             return Err(ShardMapError::Keyspace { id, why });
         }
+        if id.0 & HIDDEN_BIT != 0 {
+            return Err(ShardMapError::Keyspace { id, why: "its id is reserved for indexes" });
+        }
         let rule = keyspace.entity_rule.as_ref().ok_or(EntityRuleError::Unknown)?;
         let (rule, name) = (EntityRule::try_from(rule)?, keyspace.name.clone());
         Ok(Keyspace {
@@ -517,6 +532,7 @@ impl Keyspace {
             kept_upto: 0,
             lost_before: 0,
             change_log_off: keyspace.change_log_off,
+            indexes: keyspace.indexes.clone(),
         })
     }
 
@@ -533,8 +549,19 @@ impl Keyspace {
             readable_from: self.readable_from,
             change_log_off: self.change_log_off,
             ring: self.ring.0,
+            indexes: self.indexes.clone(),
         }
     }
+}
+
+/// Returns the error for an index that a keyspace does not have.
+pub fn index_not_found(keyspace: &str, name: &str) -> Fault {
+    let message = format!(
+        "keyspace {keyspace} has no index {name:.64}: create it, or see `coracle index ls`"
+    );
+    Fault::new(Reason::IndexNotFound, message)
+        .with(metadata::KEYSPACE, keyspace)
+        .with(metadata::INDEX_NAME, format_args!("{name:.64}"))
 }
 
 /// Returns the name by which requests address a keyspace with this fence: `NAME@FENCE`, or `NAME`

@@ -207,6 +207,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
         // Box these rare, large fields, or they would enlarge every request and response.
         .boxed(".coracle.v1.FixVersionRequest.page")
         .boxed(".coracle.v1.FixVersionResponse.page")
+        .boxed(".coracle.v1.ScanRequest.index")
         .emit_rerun_if_changed(false)
         .out_dir(dir.path())
         .compile_fds(compile(&files))

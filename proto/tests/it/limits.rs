@@ -3,11 +3,13 @@
 
 use bytes::Bytes;
 use coracle_proto::limits::{self, *};
-use coracle_proto::v1;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::{features, formats, v1};
 use prost::Message;
 
 fn put(key: usize, value: usize) -> v1::Operation {
-    let put = v1::PutOperation { value: vec![7; value].into(), ttl_ms: u64::from(u32::MAX) };
+    let (value, ttl_ms) = (vec![7; value].into(), u64::from(u32::MAX));
+    let put = v1::PutOperation { value, ttl_ms, expires_at_ms: 0 };
     v1::Operation {
         key: vec![b'k'; key].into(),
         condition: None,
@@ -72,6 +74,31 @@ fn times() {
     assert_eq!(deadline(None), DEADLINE_MAX);
     assert_eq!(deadline(Some(DEADLINE_MAX * 2)), DEADLINE_MAX);
     assert_eq!(deadline(Some(DEADLINE_MAX / 3)), DEADLINE_MAX / 3);
+}
+
+#[test]
+fn absolute_expiries() {
+    for at in [0, EXPIRES_AT_MS_MIN, EXPIRES_AT_MS_MAX] {
+        assert_eq!(check_expiry(0, at), Ok(()));
+    }
+    assert_eq!(limit(check_expiry(0, EXPIRES_AT_MS_MAX + 1)), "EXPIRES_AT_MS_MAX");
+    for (ttl_ms, expires_at_ms, hint) in
+        [(0, EXPIRES_AT_MS_MIN - 1, "seconds"), (1, EXPIRES_AT_MS_MIN, "give one")]
+    {
+        let put = v1::PutRequest { key: "k".into(), ttl_ms, expires_at_ms, ..Default::default() };
+        let kind = Some(v1::operation::Kind::Touch(v1::TouchOperation { ttl_ms, expires_at_ms }));
+        let touch = v1::Operation { key: "k".into(), condition: None, kind };
+        assert_eq!(features::of_operation(&touch), features::EXPIRES_AT);
+        assert!(formats::require_for_put(formats::FLOOR, &put).is_err());
+        assert!(formats::require_for_operation(formats::FLOOR, &touch).is_err());
+        for error in [check_put(&put), check_batch(&[touch])] {
+            let fault = Fault::from(error.unwrap_err());
+            assert_eq!(fault.reason, Reason::InvalidArgument);
+            assert!(fault.message.contains(hint), "{fault}");
+        }
+    }
+    assert_eq!(features::of_operation(&put(1, 1)), 0);
+    assert_eq!(formats::require_for_operation(formats::FLOOR, &put(1, 1)), Ok(()));
 }
 
 #[test]
@@ -273,8 +300,13 @@ fn the_largest_read_fits_into_a_message() {
     assert_request_fits("batch get", v1::pipeline_request::Operation::BatchGet(get));
     assert_response_fits("batch get response", v1::pipeline_response::Result::BatchGet(got));
 
+    let item = |key: usize, value: usize| v1::KeyValue {
+        key: vec![0; key].into(),
+        entry: entry(value),
+        position: vec![0; key.max(SCAN_PAGE_BYTES / SCAN_PAGE_ENTRIES)].into(),
+    };
     let page = |entries: usize, key: usize, value: usize| v1::ScanResponse {
-        entries: vec![v1::KeyValue { key: vec![0; key].into(), entry: entry(value) }; entries],
+        entries: vec![item(key, value); entries],
         version: MOST,
         resume_token: vec![0; SCAN_TOKEN_BYTES_MAX].into(),
         done: true,
@@ -284,6 +316,12 @@ fn the_largest_read_fits_into_a_message() {
     let share = SCAN_PAGE_BYTES / SCAN_PAGE_ENTRIES / 2;
     assert_fits("page", &page(SCAN_PAGE_ENTRIES, share, share));
     assert_fits("one large entry", &page(1, KEY_BYTES_MAX, VALUE_BYTES_MAX));
+}
+
+fn largest_index() -> v1::Index {
+    let (name, pattern) = ("i".repeat(KEYSPACE_NAME_MAX), "p".repeat(INDEX_PATTERN_BYTES_MAX));
+    let fields = vec![pattern.clone(); INDEX_FIELDS_MAX];
+    v1::Index { id: u32::MAX, name, fields, r#match: pattern }
 }
 
 #[test]
@@ -332,6 +370,7 @@ fn the_largest_map_fits_into_a_message() {
         readable_from: MOST,
         change_log_off: true,
         ring: MOST,
+        indexes: vec![largest_index(); CLUSTER_INDEXES_MAX.div_ceil(KEYSPACES_MAX)],
     };
     let rule = v1::ReadReplicas { zone: "z".repeat(100), learners: u32::MAX };
     let map = v1::ShardMap {

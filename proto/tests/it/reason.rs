@@ -107,6 +107,8 @@ fn codes_and_meanings_as_published() {
         "CROSS_ENTITY InvalidArgument Never not_applied",
         "UNKNOWN_KEYSPACE NotFound Never not_applied",
         "KEYSPACE_EXISTS AlreadyExists Never not_applied",
+        "INDEX_NOT_FOUND NotFound Never not_applied",
+        "INDEX_NOT_FILLED FailedPrecondition Never not_applied",
         "UNKNOWN_SHARD NotFound Never not_applied",
         "UNKNOWN_NODE NotFound Never not_applied",
         "VERSION_GONE OutOfRange Never not_applied",

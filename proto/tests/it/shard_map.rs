@@ -36,6 +36,8 @@ fn keyspace(id: u32, name: &str, rule: EntityRule) -> v1::Keyspace {
         retries_from_ms: 77,
         readable_from: 88,
         change_log_off: id == 2,
+        // A field of a newer version must not make the map unusable.
+        indexes: vec![v1::Index { id: 2, fields: vec!["newer".into()], ..Default::default() }],
         ring: 0,
     }
 }
