@@ -7,7 +7,8 @@
 //! Operations are evaluated in `evaluate`, delete-ranges in `delete_range`, splits in `reshape`,
 //! merges in `merge`, imports in `import`, and the steps of batches over several entities in
 //! `transaction`. If those share a shard, `shard_commit` writes them in one step.
-//! `round` lets batches on busy entities share their steps.
+//! `round` lets batches on busy entities share their steps. `key_writer` writes each key with its
+//! index entries, and `indexes` fills the indexes.
 //!
 //! # Applying a write
 //!
@@ -29,7 +30,8 @@
 //! as 0. It writes decimal text without expiry. `IncrementKeepTtl` instead keeps the expiry of a
 //! live key, and gives its own TTL to any other.
 //!
-//! A touch of an absent key and an increment beyond its bounds fail in step 5, like a condition.
+//! A touch of an absent key, an increment beyond its bounds and an append whose key exists fail in
+//! step 5, like a condition.
 
 mod hold;
 mod import_state;
@@ -41,7 +43,9 @@ mod merge_state;
 mod result;
 mod reply;
 mod lock_state;
+mod index_state;
 mod group_state;
+mod key_writer;
 mod evaluate;
 mod values;
 mod round;
@@ -49,6 +53,7 @@ mod transaction;
 mod shard_commit;
 mod delete_range;
 mod import;
+mod indexes;
 mod reshape;
 mod merge;
 
@@ -60,21 +65,23 @@ use coracle_storage_env::Mutant;
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{
-    AbsorbShard, Action, Change, Command, Entity, Operation, RequestId, SplitShard, Step,
+    AbsorbShard, Action, Change, Command, Entity, Operation, RequestId, Settings, SplitShard, Step,
     StepOutcome, TimestampedCommand, Write, shares_results,
 };
 use crate::locks::LOCKS_MAX;
 use crate::position::Position;
 use crate::wire::Reader;
-use change_log::EntryChanges;
 use dedup::{IdStatus, RefusedClient, WATERMARK_SEQUENCE};
-use history::physical_ms;
+use history::{REVISION_DELETED, physical_ms};
+use key_writer::KeyWriter;
 use lineage::LineageRecord;
 use reply::EntryContext;
 use result::{StoredResult, Verdict};
 use values::Values;
 
 pub use group_state::{GroupState, Membership};
+pub use index_state::{IndexFill, Indexes};
+pub use indexes::INDEX_STEP_KEYS;
 pub use lock_state::stored_locks;
 pub use merge::Neighbour;
 pub use merge_state::MergeState;
@@ -154,10 +161,8 @@ pub fn apply(
         Command::InitDescriptor(descriptor) => {
             state.descriptor.get_or_insert(descriptor);
         }
-        Command::Settings(settings) => {
-            settings.iter().for_each(|settings| state.history.update_settings(settings));
-            state.clock = state.clock.max(context.timestamp);
-        }
+        Command::Settings(settings) => update_settings(state, &context, &settings),
+        Command::IndexStep(step) => indexes::step(batch, state, &context, &step)?,
         Command::Pin(pin) => {
             state.clock = state.clock.max(context.timestamp);
             let pinned = state.history.pin(&pin, physical_ms(state.clock));
@@ -194,6 +199,18 @@ pub fn apply(
         state.end_entry(decoded.ceiling);
     }
     Ok(Applied { replies, child, needs_neighbour })
+}
+
+/// Applies the settings of keyspaces with their indexes, except those that are outdated.
+fn update_settings(state: &mut GroupState, context: &EntryContext, all: &[Settings]) {
+    for settings in all {
+        if state.history.update_settings(settings) {
+            let indexes =
+                settings.indexes.as_ref().filter(|_| settings.revision != REVISION_DELETED);
+            state.indexes.define(settings.keyspace, indexes);
+        }
+    }
+    state.clock = state.clock.max(context.timestamp);
 }
 
 /// Applies a split and, unless it is refused, sets `child`.
@@ -236,7 +253,10 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
         Command::Pin(_) | Command::RaiseCeiling | Command::StartLog | Command::Holds { .. } => {
             vec![context.reply(stale)]
         }
-        Command::BeginImports | Command::Import(_) | Command::EndImports => {
+        Command::BeginImports
+        | Command::Import(_)
+        | Command::EndImports
+        | Command::IndexStep(_) => {
             vec![context.reply(stale)]
         }
         Command::InitDescriptor(_) | Command::Settings(_) => Vec::new(),
@@ -259,14 +279,13 @@ fn apply_requests<'a>(
     context: &EntryContext,
     requests: impl ExactSizeIterator<Item = (&'a Write, &'a Action)>,
 ) -> Result<Vec<Reply>, ApplyError> {
-    let mut changes =
-        state.change_log.begin_entry(state.descriptor.as_ref(), &state.history, requests.len());
+    let mut writer = KeyWriter::for_entry(state, requests.len());
     let mut replies = Vec::with_capacity(requests.len());
     batch.reserve(OPS_PER_WRITE * requests.len());
     for request in requests {
-        replies.push(apply_request(batch, &mut changes, state, context, request)?);
+        replies.push(apply_request(batch, &mut writer, state, context, request)?);
     }
-    changes.finish(batch);
+    writer.finish(batch);
     state.dedup.write_watermarks(batch);
     // Advance even if no write got a version. Request ids age by this clock: if it went back under
     // a leader with a slow clock, an evicted id would look recent again.
@@ -276,7 +295,7 @@ fn apply_requests<'a>(
 
 fn apply_request(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &mut GroupState,
     context: &EntryContext,
     (request, action): (&Write, &Action),
@@ -284,14 +303,14 @@ fn apply_request(
     if let Some(outcome) = refuse_misplaced(state, request, action) {
         return Ok(context.reply(outcome));
     }
-    let exhausted = || ApplyError::ClockExhausted { index: context.index };
-    let version = context.timestamp.max(state.clock.checked_add(1).ok_or_else(exhausted)?);
-    version.checked_add(action.further_versions()).ok_or_else(exhausted)?;
+    let version = context.next_version(state.clock)?;
+    let last = version.checked_add(action.further_versions());
+    last.ok_or(ApplyError::ClockExhausted { index: context.index })?;
     let step = (request, action);
     match action {
         Action::Write | Action::Commit { .. } => {
             return apply_once(batch, state, context, step, version, |batch, state| {
-                decide(batch, changes, state, context, step, version)
+                decide(batch, writer, state, context, step, version)
             });
         }
         Action::CommitRound { .. } | Action::Recall => match admit(batch, state, context, request)?
@@ -304,7 +323,7 @@ fn apply_request(
     }
     state.clock = version;
     Ok(context.reply(match action {
-        Action::CommitRound { .. } => commit_round(batch, changes, state, context, step, version)?,
+        Action::CommitRound { .. } => commit_round(batch, writer, state, context, step, version)?,
         _ => Outcome::Step(transaction::apply_unstored(batch, state, context, step, version)?),
     }))
 }
@@ -352,7 +371,7 @@ fn refusal_of(status: &IdStatus) -> Outcome {
 /// Decides the members of a round whose id was new, and stores its record.
 fn commit_round(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &mut GroupState,
     context: &EntryContext,
     (request, action): (&Write, &Action),
@@ -373,7 +392,7 @@ fn commit_round(
             let parts = (write, action.others());
             let mut decision = match transaction::refuse_late(&participants, version) {
                 Some(refusal) => Err(refusal),
-                None => shard_commit::apply(batch, changes, state, context, parts, version)?,
+                None => shard_commit::apply(batch, writer, state, context, parts, version)?,
             };
             if let Ok(committed) = &mut decision {
                 committed.participants = participants;
@@ -442,7 +461,7 @@ fn apply_once(
 /// or a commit within a shard that meets a lock has no verdict, but yields the locked entity.
 fn decide(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &mut GroupState,
     context: &EntryContext,
     (request, action): (&Write, &Action),
@@ -453,24 +472,23 @@ fn decide(
             return Ok(Err(entity));
         }
         let parts = (request, others);
-        let decision = shard_commit::apply(batch, changes, state, context, parts, version)?;
+        let decision = shard_commit::apply(batch, writer, state, context, parts, version)?;
         return Ok(Ok(Verdict::Decided(decision)));
     }
     if let Action::Commit { votes, withdraws, .. } = action {
         let step = (request, &votes[..], *withdraws);
-        let decided =
-            transaction::commit_or_withdraw(batch, changes, state, context, step, version);
+        let decided = transaction::commit_or_withdraw(batch, writer, state, context, step, version);
         return Ok(decided?.map(Verdict::Decided));
     }
     if let Some(range) = delete_range::of(request) {
-        return delete_range::evaluate(batch, changes, state, request, range, version);
+        return delete_range::evaluate(batch, writer, state, request, range, version);
     }
     if transaction::meets_lock(state.locks(), request, version)
         && !Mutant::WritesPastLocks.enabled()
     {
         return Ok(Err(request.entity()));
     }
-    evaluate::write(batch, changes, request, version).map(Ok)
+    evaluate::write(batch, writer, request, version).map(Ok)
 }
 
 /// Builds the reply to a write or commit whose id has the stored result `bytes`.

@@ -34,7 +34,8 @@ pub struct ArcAtVersion {
     pub version: u64,
     /// The leader's applied index after it fixed the version.
     pub index: u64,
-    /// The keyspaces to read.
+    /// The keyspaces to read. Index entries are left out, unless [`EntityRules::with_entries`] has
+    /// added them.
     pub rules: EntityRules,
 }
 
@@ -179,8 +180,8 @@ mod tests {
     use crate::apply::history::RETENTION_MS;
     use crate::clock::HybridTime;
     use crate::command::descriptor::Descriptor;
-    use crate::command::{Entity, RequestId};
-    use crate::locks::{Lifetime, Lock, ProvisionalWrite};
+    use crate::command::{Entity, Lifetime, RequestId};
+    use crate::locks::{Lock, ProvisionalWrite};
 
     const VERSION_MS: u64 = 1_000_000;
 

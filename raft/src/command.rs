@@ -4,8 +4,10 @@
 mod encoding;
 pub mod descriptor;
 pub mod entity_rules;
-mod retention;
+mod lifetime;
 mod delete_range;
+pub(crate) mod index;
+mod retention;
 mod import;
 mod reshape;
 mod transaction;
@@ -17,11 +19,15 @@ use coracle_proto::formats;
 use crate::wire::Reader;
 use descriptor::Descriptor;
 use encoding::put_len;
+use retention::Layout;
 
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
-pub(crate) use encoding::put_bytes;
 pub use encoding::{DecodeError, FORMAT_VERSION};
+pub(crate) use encoding::{get_list, put_bytes, put_list};
 pub use import::{Import, ImportKind, ImportRecord};
+pub use index::{IndexSet, IndexStep};
+pub(crate) use lifetime::COUNTER_BITS;
+pub use lifetime::Lifetime;
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};
 pub use transaction::{
@@ -50,6 +56,8 @@ const KIND_IMPORT: u8 = 17;
 const KIND_END_IMPORTS: u8 = 18;
 const KIND_SHARING_WRITES: u8 = 19;
 const KIND_SHARING_STEPS: u8 = 20;
+const KIND_INDEX_SETTINGS: u8 = 21;
+const KIND_INDEX_STEP: u8 = 22;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -69,6 +77,9 @@ const CHANGE_PUT_KEEP_TTL: u8 = 9;
 const CHANGE_INCREMENT_WITHIN: u8 = 10;
 const CHANGE_GET: u8 = 11;
 const CHANGE_NOTE: u8 = 12;
+const CHANGE_APPEND: u8 = 13;
+/// The bit of a change's kind that marks its lifetime as [`Lifetime::Until`].
+const CHANGE_UNTIL: u8 = 0x80;
 
 /// Bytes charged for the value that a touch writes again, whose size only apply knows. Limits an
 /// entry to 64 touches and a group's queue to a thousand.
@@ -116,8 +127,8 @@ pub enum Change {
     Put {
         /// The new value.
         value: Bytes,
-        /// Time to live from the write's version; 0 means no expiry.
-        ttl_ms: u64,
+        /// Its expiry.
+        lifetime: Lifetime,
     },
     /// Deletes the key, whether or not it exists.
     Delete,
@@ -130,8 +141,8 @@ pub enum Change {
     IncrementKeepTtl {
         /// May be negative.
         by: i64,
-        /// Time to live if the key is absent or expired; 0 means no expiry.
-        ttl_ms: u64,
+        /// The expiry if the key is absent or expired.
+        lifetime: Lifetime,
     },
     /// Changes nothing; only the condition is checked.
     Check,
@@ -142,22 +153,22 @@ pub enum Change {
     CheckRange(RangeCheck),
     /// Writes the live value again with a new expiry; without one, fails like a condition.
     Touch {
-        /// Time to live from the write's version; 0 means no expiry.
-        ttl_ms: u64,
+        /// Its expiry.
+        lifetime: Lifetime,
     },
     /// Like `Put`, but a live key keeps its expiry.
     PutKeepTtl {
         /// The new value.
         value: Bytes,
-        /// Time to live if the key is absent or expired; 0 means no expiry.
-        ttl_ms: u64,
+        /// The expiry if the key is absent or expired.
+        lifetime: Lifetime,
     },
     /// Like `IncrementKeepTtl`, but fails like a condition if the sum is out of bounds.
     IncrementWithin {
         /// May be negative.
         by: i64,
-        /// Time to live if the key is absent or expired; 0 means no expiry.
-        ttl_ms: u64,
+        /// The expiry if the key is absent or expired.
+        lifetime: Lifetime,
         /// The lowest sum allowed.
         min: i64,
         /// The highest sum allowed.
@@ -170,6 +181,32 @@ pub enum Change {
     /// applied. If a condition fails, no result is stored, so the leader may try other operations
     /// under the same id.
     Note(Bytes),
+    /// Adds 1 to a counter, which keeps its expiry, and puts a value under the operation's key
+    /// followed by that number. Fails like a condition if that key exists, or if the number is
+    /// below 1. Invalid in a prepare, so that the entry that decides a batch draws its numbers.
+    Append {
+        /// The counter's key.
+        counter: Bytes,
+        /// The new value.
+        value: Bytes,
+        /// Its expiry.
+        lifetime: Lifetime,
+    },
+}
+
+impl Change {
+    /// Returns the lifetime that the change names, if any.
+    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
+        match *self {
+            Change::Put { lifetime, .. }
+            | Change::PutKeepTtl { lifetime, .. }
+            | Change::Touch { lifetime }
+            | Change::IncrementKeepTtl { lifetime, .. }
+            | Change::IncrementWithin { lifetime, .. }
+            | Change::Append { lifetime, .. } => Some(lifetime),
+            _ => None,
+        }
+    }
 }
 
 /// A write's operation on one key.
@@ -191,6 +228,7 @@ impl Operation {
             | Change::Delete
             | Change::Check
             | Change::Note(_)
+            | Change::Append { .. }
             | Change::DeleteRange(_)
             | Change::CheckRange(_) => self.condition.is_some(),
             Change::Increment { .. }
@@ -200,6 +238,11 @@ impl Operation {
             | Change::Touch { .. }
             | Change::Get => true,
         }
+    }
+
+    /// Returns whether it writes its key, and needs the old value only for an index.
+    pub(crate) fn replaces_key(&self) -> bool {
+        matches!(self.change, Change::Put { .. } | Change::Delete)
     }
 }
 
@@ -263,6 +306,8 @@ pub enum Command {
     Import(Import),
     /// Refuses all later imports, and releases the GC thresholds.
     EndImports,
+    /// Continues to fill an index or to delete its entries, at a new version.
+    IndexStep(IndexStep),
 }
 
 /// A command with its leader timestamp and version ceiling.
@@ -317,8 +362,11 @@ impl TimestampedCommand {
             Command::Steps(_) => KIND_STEPS,
             Command::RaiseCeiling => KIND_RAISE_CEILING,
             Command::InitDescriptor(_) => KIND_INIT_DESCRIPTOR,
-            Command::Settings(settings) if Settings::need_flag(settings) => KIND_LOG_SETTINGS,
-            Command::Settings(_) => KIND_SETTINGS,
+            Command::Settings(settings) => match Layout::of(settings) {
+                Layout::Plain => KIND_SETTINGS,
+                Layout::WithLog => KIND_LOG_SETTINGS,
+                Layout::WithIndexes => KIND_INDEX_SETTINGS,
+            },
             Command::Pin(_) => KIND_PIN,
             Command::Split(_) => KIND_SPLIT,
             Command::AnnounceMerge(_) => KIND_ANNOUNCE,
@@ -331,6 +379,7 @@ impl TimestampedCommand {
             Command::BeginImports => KIND_BEGIN_IMPORTS,
             Command::Import(_) => KIND_IMPORT,
             Command::EndImports => KIND_END_IMPORTS,
+            Command::IndexStep(_) => KIND_INDEX_STEP,
         });
         out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
@@ -339,16 +388,16 @@ impl TimestampedCommand {
                 put_len(&mut out, writes.len());
                 writes.iter().for_each(|write| put_write(&mut out, write));
             }
-            Command::Steps(steps) => transaction_bytes::put_list(&mut out, steps, Step::put),
+            Command::Steps(steps) => put_list(&mut out, steps, Step::put),
             Command::RaiseCeiling | Command::StartLog => {}
             Command::BeginImports | Command::EndImports => {}
             Command::Import(import) => import.put(&mut out),
             Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
-                put_len(&mut out, settings.len());
-                let with_flag = Settings::need_flag(settings);
-                settings.iter().for_each(|settings| settings.put(&mut out, with_flag));
+                let layout = Layout::of(settings);
+                put_list(&mut out, settings, |settings, out| settings.put(out, layout));
             }
+            Command::IndexStep(step) => step.put(&mut out),
             Command::Pin(pin) => pin.put(&mut out),
             Command::Split(split) => split.put(&mut out),
             Command::AnnounceMerge(announced) => announced.put(&mut out),
@@ -389,15 +438,10 @@ impl TimestampedCommand {
             }
             KIND_RAISE_CEILING => Command::RaiseCeiling,
             KIND_INIT_DESCRIPTOR => Command::InitDescriptor(Descriptor::get(&mut reader)?),
-            KIND_SETTINGS | KIND_LOG_SETTINGS => {
-                let with_flag = kind == KIND_LOG_SETTINGS;
-                let count = reader.count(Settings::bytes(with_flag))?;
-                let mut settings = Vec::with_capacity(count);
-                for _ in 0..count {
-                    settings.push(Settings::get(&mut reader, with_flag)?);
-                }
-                Command::Settings(settings)
-            }
+            KIND_SETTINGS => get_settings(&mut reader, Layout::Plain)?,
+            KIND_LOG_SETTINGS => get_settings(&mut reader, Layout::WithLog)?,
+            KIND_INDEX_SETTINGS => get_settings(&mut reader, Layout::WithIndexes)?,
+            KIND_INDEX_STEP => Command::IndexStep(IndexStep::get(&mut reader)?),
             KIND_PIN => Command::Pin(Pin::get(&mut reader)?),
             KIND_SPLIT => Command::Split(SplitShard::get(&mut reader)?),
             KIND_ANNOUNCE => Command::AnnounceMerge(AnnounceMerge::get(&mut reader)?),
@@ -455,9 +499,8 @@ impl Command {
                 Command::BeginImports | Command::EndImports => 0,
                 Command::Import(import) => import.size(),
                 Command::InitDescriptor(_) => 64,
-                Command::Settings(settings) => {
-                    settings.len() * Settings::bytes(Settings::need_flag(settings))
-                }
+                Command::Settings(settings) => Settings::size_of(settings),
+                Command::IndexStep(step) => step.size(),
                 Command::Pin(_) => Pin::BYTES,
                 Command::Split(split) => split.size(),
                 Command::AnnounceMerge(announced) => announced.size(),
@@ -510,11 +553,16 @@ impl Operation {
             Change::IncrementKeepTtl { .. } => 8 + 8,
             Change::Delete | Change::Check | Change::Get => 0,
             Change::Note(note) => 4 + note.len(),
+            Change::Append { counter, value, .. } => 4 + counter.len() + 8 + 4 + value.len(),
             Change::DeleteRange(range) => range.size(),
             Change::CheckRange(range) => 4 + range.end.len() + 4 + 8,
         };
         OPERATION_OVERHEAD_BYTES + self.key.len() + condition + change
     }
+}
+
+fn get_settings(reader: &mut Reader, layout: Layout) -> Result<Command, DecodeError> {
+    Ok(Command::Settings(get_list(reader, |reader| Settings::get(reader, layout))?))
 }
 
 fn put_write(out: &mut BytesMut, write: &Write) {
@@ -549,10 +597,12 @@ pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
 }
 
 fn put_change(out: &mut BytesMut, change: &Change) {
+    let until =
+        if matches!(change.lifetime(), Some(Lifetime::Until(_))) { CHANGE_UNTIL } else { 0 };
     match change {
-        Change::Put { value, ttl_ms } => {
-            out.put_u8(CHANGE_PUT);
-            out.put_u64(*ttl_ms);
+        Change::Put { value, lifetime } => {
+            out.put_u8(CHANGE_PUT | until);
+            out.put_u64(lifetime.number());
             put_bytes(out, value);
         }
         Change::Delete => out.put_u8(CHANGE_DELETE),
@@ -560,10 +610,10 @@ fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(CHANGE_INCREMENT);
             out.put_i64(*by);
         }
-        Change::IncrementKeepTtl { by, ttl_ms } => {
-            out.put_u8(CHANGE_INCREMENT_KEEP_TTL);
+        Change::IncrementKeepTtl { by, lifetime } => {
+            out.put_u8(CHANGE_INCREMENT_KEEP_TTL | until);
             out.put_i64(*by);
-            out.put_u64(*ttl_ms);
+            out.put_u64(lifetime.number());
         }
         Change::Check => out.put_u8(CHANGE_CHECK),
         Change::DeleteRange(range) => {
@@ -576,21 +626,27 @@ fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u32(range.keys);
             out.put_u64(range.version);
         }
-        Change::Touch { ttl_ms } => {
-            out.put_u8(CHANGE_TOUCH);
-            out.put_u64(*ttl_ms);
+        Change::Touch { lifetime } => {
+            out.put_u8(CHANGE_TOUCH | until);
+            out.put_u64(lifetime.number());
         }
-        Change::PutKeepTtl { value, ttl_ms } => {
-            out.put_u8(CHANGE_PUT_KEEP_TTL);
-            out.put_u64(*ttl_ms);
+        Change::PutKeepTtl { value, lifetime } => {
+            out.put_u8(CHANGE_PUT_KEEP_TTL | until);
+            out.put_u64(lifetime.number());
             put_bytes(out, value);
         }
-        Change::IncrementWithin { by, ttl_ms, min, max } => {
-            out.put_u8(CHANGE_INCREMENT_WITHIN);
+        Change::IncrementWithin { by, lifetime, min, max } => {
+            out.put_u8(CHANGE_INCREMENT_WITHIN | until);
             out.put_i64(*by);
-            out.put_u64(*ttl_ms);
+            out.put_u64(lifetime.number());
             out.put_i64(*min);
             out.put_i64(*max);
+        }
+        Change::Append { counter, value, lifetime } => {
+            out.put_u8(CHANGE_APPEND | until);
+            put_bytes(out, counter);
+            out.put_u64(lifetime.number());
+            put_bytes(out, value);
         }
         Change::Get => out.put_u8(CHANGE_GET),
         Change::Note(note) => {
@@ -628,16 +684,20 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
             return Err(DecodeError::UnknownKind { what: "condition", found });
         }
     };
-    let change = match reader.u8()? {
-        CHANGE_PUT => {
-            let ttl_ms = reader.u64()?;
-            Change::Put { ttl_ms, value: reader.bytes()? }
-        }
+    Ok(Operation { key, condition, change: get_change(reader)? })
+}
+
+fn get_change(reader: &mut Reader) -> Result<Change, DecodeError> {
+    let found = reader.u8()?;
+    let is_until = found & CHANGE_UNTIL != 0;
+    let lifetime = |number| if is_until { Lifetime::Until(number) } else { Lifetime::Ttl(number) };
+    let change = match found & !CHANGE_UNTIL {
+        CHANGE_PUT => Change::Put { lifetime: lifetime(reader.u64()?), value: reader.bytes()? },
         CHANGE_DELETE => Change::Delete,
         // The same 64 bits, read as two's complement.
         CHANGE_INCREMENT => Change::Increment { by: reader.u64()? as i64 },
         CHANGE_INCREMENT_KEEP_TTL => {
-            Change::IncrementKeepTtl { by: reader.u64()? as i64, ttl_ms: reader.u64()? }
+            Change::IncrementKeepTtl { by: reader.u64()? as i64, lifetime: lifetime(reader.u64()?) }
         }
         CHANGE_CHECK => Change::Check,
         CHANGE_DELETE_RANGE => Change::DeleteRange(DeleteRange::get(reader)?),
@@ -646,19 +706,27 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
             keys: reader.u32()?,
             version: reader.u64()?,
         }),
-        CHANGE_TOUCH => Change::Touch { ttl_ms: reader.u64()? },
-        CHANGE_PUT_KEEP_TTL => Change::PutKeepTtl { ttl_ms: reader.u64()?, value: reader.bytes()? },
+        CHANGE_TOUCH => Change::Touch { lifetime: lifetime(reader.u64()?) },
+        CHANGE_PUT_KEEP_TTL => {
+            Change::PutKeepTtl { lifetime: lifetime(reader.u64()?), value: reader.bytes()? }
+        }
         CHANGE_INCREMENT_WITHIN => Change::IncrementWithin {
             by: reader.u64()? as i64,
-            ttl_ms: reader.u64()?,
+            lifetime: lifetime(reader.u64()?),
             min: reader.u64()? as i64,
             max: reader.u64()? as i64,
         },
         CHANGE_GET => Change::Get,
         CHANGE_NOTE => Change::Note(reader.bytes()?),
-        found => {
-            return Err(DecodeError::UnknownKind { what: "change", found });
-        }
+        CHANGE_APPEND => Change::Append {
+            counter: reader.bytes()?,
+            lifetime: lifetime(reader.u64()?),
+            value: reader.bytes()?,
+        },
+        _ => return Err(DecodeError::UnknownKind { what: "change", found }),
     };
-    Ok(Operation { key, condition, change })
+    match is_until && change.lifetime().is_none() {
+        true => Err(DecodeError::UnknownKind { what: "change", found }),
+        false => Ok(change),
+    }
 }

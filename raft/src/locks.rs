@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{Action, Entity, MemberVote, RequestId, Step, TransactionRecord};
+use crate::command::{Action, Entity, Lifetime, MemberVote, RequestId, Step, TransactionRecord};
 
 /// Locks per shard, and also its records. A batch with steps copies their index, in well under a
 /// millisecond. A merge may exceed this limit and the next.
@@ -48,15 +48,6 @@ pub(crate) struct ProvisionalWrite {
     /// `None` deletes the key.
     pub(crate) value: Option<Bytes>,
     pub(crate) lifetime: Lifetime,
-}
-
-/// The expiry of a value whose version is not known yet.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Lifetime {
-    /// Milliseconds from its version; 0 means no expiry.
-    Ttl(u64),
-    /// The expiry version that a counter keeps; 0 means no expiry.
-    Until(u64),
 }
 
 /// A record's home, and the client, sequence and creation time of its id.

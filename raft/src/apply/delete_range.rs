@@ -31,15 +31,15 @@
 //! below the fence. Otherwise steady batches anywhere in the shard would hold it up for good.
 
 use bytes::Bytes;
-use coracle_storage::state::{IndexedBatch, KeyRange};
+use coracle_storage::state::{IndexedBatch, KeyRange, ScanItem};
 use coracle_storage_env::Mutant;
 
-use super::change_log::EntryChanges;
 use super::group_state::GroupState;
+use super::key_writer::KeyWriter;
 use super::reply::ApplyError;
 use super::result::Verdict;
 use crate::command::descriptor::Descriptor;
-use crate::command::{Change, DeleteRange, Entity, NO_FENCE, Write};
+use crate::command::{Change, DeleteRange, Entity, Lifetime, NO_FENCE, Write};
 use crate::locks::Locks;
 
 const NOT_ALONE: &str = "a delete-range must be the only operation and have no condition";
@@ -76,7 +76,7 @@ pub(super) fn is_fence_ahead(request: &Write, version: u64) -> bool {
 /// entity instead if it meets a lock.
 pub(super) fn evaluate(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &GroupState,
     request: &Write,
     range: &DeleteRange,
@@ -86,7 +86,7 @@ pub(super) fn evaluate(
     let limit = range.limit as usize;
     // An atomic delete-range reads one extra key to detect that it exceeds the limit.
     let keys_max = limit.saturating_add(usize::from(range.atomic));
-    let keys = live_keys(batch, descriptor, request, range, version, keys_max)?;
+    let keys = live_keys(batch, writer, descriptor, (request, range), version, keys_max)?;
     if let Some(entity) = locked_entity(state.locks(), request, range, &keys) {
         return Ok(Err(entity));
     }
@@ -94,13 +94,14 @@ pub(super) fn evaluate(
         return Ok(Ok(Verdict::RangeTooLarge { limit: range.limit }));
     }
     let next = match keys.last() {
-        Some(last) if !range.atomic && keys.len() == limit => next_key(last),
+        Some(last) if !range.atomic && keys.len() == limit => next_key(&last.key),
         _ => range.end.clone(),
     };
     let skipped = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
-    for key in &keys[skipped..] {
-        batch.delete(request.keyspace, key, version);
-        changes.add(batch, request.keyspace, key, version);
+    for ScanItem { key, value, expires_at_version, .. } in &keys[skipped..] {
+        let old = (!Mutant::DeleteRangeKeepsEntries.enabled())
+            .then_some((&value[..], *expires_at_version));
+        writer.replace(batch, (request.keyspace, key), old, (None, Lifetime::FOREVER), version);
     }
     Ok(Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc }))
 }
@@ -110,7 +111,7 @@ fn locked_entity(
     locks: &Locks,
     request: &Write,
     range: &DeleteRange,
-    keys: &[Bytes],
+    keys: &[ScanItem],
 ) -> Option<Entity> {
     if locks.is_empty() || Mutant::DeletesPastLocks.enabled() {
         return None;
@@ -121,21 +122,21 @@ fn locked_entity(
     let in_range = |key: &Bytes| key >= start && (range.end.is_empty() || *key < range.end);
     let mut older = locks.in_keyspace(keyspace).filter(|lock| lock.version < range.fence);
     let mut deleted =
-        keys.iter().map(|key| Entity { keyspace, position: hashing.position(keyspace, key) });
+        keys.iter().map(|it| Entity { keyspace, position: hashing.position(keyspace, &it.key) });
     let writing = older.find(|lock| lock.keys().any(in_range));
     writing.map(|lock| lock.entity).or_else(|| deleted.find(is_locked))
 }
 
 /// Returns the first keys of the range that are live at `version`, not newer than the fence, and
-/// inside the arc.
+/// inside the arc. They have their values only if `writer` needs them.
 fn live_keys(
     batch: &mut IndexedBatch,
+    writer: &KeyWriter,
     descriptor: &Descriptor,
-    request: &Write,
-    range: &DeleteRange,
+    (request, range): (&Write, &DeleteRange),
     version: u64,
     keys_max: usize,
-) -> Result<Vec<Bytes>, ApplyError> {
+) -> Result<Vec<ScanItem>, ApplyError> {
     let start = &request.operations[0].key;
     let mut keys = Vec::new();
     if !range.end.is_empty() && range.end <= *start {
@@ -146,16 +147,18 @@ fn live_keys(
     let keyspace = request.keyspace;
     let found = reader.scan(keyspace, KeyRange { start: start.to_vec(), end }, false, version)?;
     for found in found {
-        let found = found?;
+        let mut found = found?;
         if found.version > range.fence {
             continue;
         }
-        let key = found.key;
         let owned = |owned: &crate::command::KeyHashing| {
-            descriptor.owns(keyspace, owned.position(keyspace, &key))
+            descriptor.owns(keyspace, owned.position(keyspace, &found.key))
         };
         if range.hashing.as_ref().is_none_or(owned) {
-            keys.push(key);
+            if !writer.needs_old(keyspace, &found.key) {
+                found.value = Bytes::new();
+            }
+            keys.push(found);
             if keys.len() == keys_max {
                 break;
             }

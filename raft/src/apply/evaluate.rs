@@ -3,27 +3,27 @@
 //! The two are separate because a participant of a batch writes at a later version than it is
 //! evaluated at. What it writes is final, so replicas agree however much they have compacted since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coracle_proto::append;
 use coracle_storage::state::{IndexedBatch, KeyRange, Versioned, Wanted};
 use coracle_storage_env::Mutant;
 
-use super::change_log::EntryChanges;
-use super::history::{COUNTER_BITS, physical_ms};
+use super::key_writer::KeyWriter;
 use super::reply::ApplyError;
 use super::result::{FoundVersion, Invalid, Verdict};
-use crate::command::{Cause, Change, Condition, FailedCondition, Operation, RangeCheck, Write};
-use crate::locks::Lifetime;
-
-/// The highest millisecond that a version can represent.
-const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
+use crate::command::{
+    Cause, Change, Condition, FailedCondition, Lifetime, Operation, RangeCheck, Write,
+};
 
 /// The effects of operations whose conditions hold.
-pub(super) struct Effects<'a> {
+pub(super) struct Effects {
     /// Each written key's new value, or `None` to delete it.
-    pub(super) writes: BTreeMap<&'a Bytes, (Option<Bytes>, Lifetime)>,
-    /// The index and new value of each increment.
+    pub(super) writes: BTreeMap<Bytes, (Option<Bytes>, Lifetime)>,
+    /// The appended keys that were absent before the write, and so need no second read.
+    created: BTreeSet<Bytes>,
+    /// The index and new value of each increment, and the number of each append.
     pub(super) counters: Vec<(u32, i64)>,
     /// The earliest expiry of a key that they depend on; `u64::MAX` if none expires.
     pub(super) expiry: u64,
@@ -55,23 +55,22 @@ impl From<Failure> for Cause {
 /// Evaluates a write without a delete-range and, if it succeeds, adds it to the batch.
 pub(super) fn write(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     request: &Write,
     version: u64,
 ) -> Result<Verdict, ApplyError> {
     // The most common write needs no map of written keys.
-    if let [Operation { key, condition: None, change: Change::Put { value, ttl_ms } }] =
+    if let [Operation { key, condition: None, change: Change::Put { value, lifetime } }] =
         &request.operations[..]
     {
-        batch.put(request.keyspace, key, version, value, expiry(version, *ttl_ms));
-        changes.add(batch, request.keyspace, key, version);
+        writer.write(batch, (request.keyspace, key), (Some(value), *lifetime), version)?;
         return Ok(Verdict::Applied { operations: 1, counters: Vec::new() });
     }
     let operations = request.operations.len() as u32;
     Ok(match effects(batch, request, version)? {
         Ok(effects) => {
             let found = found_by_gets(batch, request, version)?;
-            effects.write(batch, changes, request.keyspace, version);
+            effects.write(batch, writer, request.keyspace, version)?;
             match (request.note(), found.is_empty()) {
                 (Some(note), _) => Verdict::Noted(note.clone()),
                 (None, true) => Verdict::Applied { operations, counters: effects.counters },
@@ -105,13 +104,14 @@ fn found_version(found: Versioned) -> FoundVersion {
 }
 
 /// Evaluates operations at `version`, without changing anything.
-pub(super) fn effects<'a>(
+pub(super) fn effects(
     batch: &mut IndexedBatch,
-    request: &'a Write,
+    request: &Write,
     version: u64,
-) -> Result<Result<Effects<'a>, Failure>, ApplyError> {
+) -> Result<Result<Effects, Failure>, ApplyError> {
     let keyspace = request.keyspace;
-    let mut effects = Effects { writes: BTreeMap::new(), counters: Vec::new(), expiry: u64::MAX };
+    let (writes, created, counters) = Default::default();
+    let mut effects = Effects { writes, created, counters, expiry: u64::MAX };
     let failed = effects.check(batch, request, version)?;
     if !failed.is_empty() {
         return Ok(Err(Failure::Conditions(failed)));
@@ -121,24 +121,25 @@ pub(super) fn effects<'a>(
         let mut before = || effects.live(batch, keyspace, key, version);
         // `None` if the operation fails like a condition.
         let write = match &operation.change {
-            Change::Put { value, ttl_ms } => Some((Some(value.clone()), Lifetime::Ttl(*ttl_ms))),
-            Change::PutKeepTtl { value, ttl_ms } => {
-                let lifetime = before()?.map_or(Lifetime::Ttl(*ttl_ms), |(_, kept)| kept);
-                Some((Some(value.clone()), lifetime))
+            Change::Put { value, lifetime } => Some((Some(value.clone()), *lifetime)),
+            Change::PutKeepTtl { value, lifetime } => {
+                Some((Some(value.clone()), before()?.map_or(*lifetime, |(_, kept)| kept)))
             }
-            Change::Touch { ttl_ms } => {
-                before()?.map(|(value, _)| (Some(value), Lifetime::Ttl(*ttl_ms)))
-            }
-            Change::Delete => Some((None, Lifetime::Ttl(0))),
+            Change::Touch { lifetime } => before()?.map(|(value, _)| (Some(value), *lifetime)),
+            Change::Delete => Some((None, Lifetime::FOREVER)),
             Change::Increment { by }
             | Change::IncrementKeepTtl { by, .. }
             | Change::IncrementWithin { by, .. } => {
                 let (text, kept) = before()?.unzip();
-                let keep = |ttl_ms| kept.unwrap_or(Lifetime::Ttl(ttl_ms));
+                let keep = |lifetime| kept.unwrap_or(lifetime);
                 let (lifetime, bounds) = match operation.change {
-                    Change::IncrementWithin { ttl_ms, min, max, .. } => (keep(ttl_ms), min..=max),
-                    Change::IncrementKeepTtl { ttl_ms, .. } => (keep(ttl_ms), i64::MIN..=i64::MAX),
-                    _ => (Lifetime::Ttl(0), i64::MIN..=i64::MAX),
+                    Change::IncrementWithin { lifetime, min, max, .. } => {
+                        (keep(lifetime), min..=max)
+                    }
+                    Change::IncrementKeepTtl { lifetime, .. } => {
+                        (keep(lifetime), i64::MIN..=i64::MAX)
+                    }
+                    _ => (Lifetime::FOREVER, i64::MIN..=i64::MAX),
                 };
                 let number = match increment(text.as_deref(), *by) {
                     Ok(number) => number,
@@ -147,6 +148,13 @@ pub(super) fn effects<'a>(
                 effects.counters.push((op_index, number));
                 bounds.contains(&number).then(|| (Some(Bytes::from(number.to_string())), lifetime))
             }
+            Change::Append { counter, value, lifetime } => {
+                match effects.draw(batch, keyspace, (op_index, key, counter), version)? {
+                    Ok(key) => effects.writes.insert(key, (Some(value.clone()), *lifetime)),
+                    Err(failure) => return Ok(Err(failure)),
+                };
+                continue;
+            }
             Change::Check | Change::CheckRange(_) | Change::Get | Change::Note(_) => continue,
             Change::DeleteRange(_) => unreachable!("delete-ranges are evaluated separately"),
         };
@@ -154,24 +162,66 @@ pub(super) fn effects<'a>(
             let found = live_value(batch, keyspace, key, version)?.map(found_version);
             return Ok(Err(Failure::Conditions(vec![(op_index, found)])));
         };
-        effects.writes.insert(key, write);
+        effects.writes.insert(key.clone(), write);
     }
     Ok(Ok(effects))
 }
 
-impl Effects<'_> {
+impl Effects {
     /// Adds the written keys to the batch.
     pub(super) fn write(
         &self,
         batch: &mut IndexedBatch,
-        changes: &mut EntryChanges,
+        writer: &mut KeyWriter,
         keyspace: u32,
         version: u64,
-    ) {
+    ) -> Result<(), ApplyError> {
         for (key, (value, lifetime)) in &self.writes {
-            write_key(batch, keyspace, key, value.as_deref(), *lifetime, version);
-            changes.add(batch, keyspace, key, version);
+            let new = (value.as_deref(), *lifetime);
+            match self.created.contains(key) {
+                true => writer.replace(batch, (keyspace, key), None, new, version),
+                false => writer.write(batch, (keyspace, key), new, version)?,
+            }
         }
+        Ok(())
+    }
+
+    /// Draws an append's number from its counter, and returns the key for its value.
+    fn draw(
+        &mut self,
+        batch: &mut IndexedBatch,
+        keyspace: u32,
+        (op_index, prefix, counter): (u32, &Bytes, &Bytes),
+        version: u64,
+    ) -> Result<Result<Bytes, Failure>, ApplyError> {
+        let failed = |found| Ok(Err(Failure::Conditions(vec![(op_index, found)])));
+        let (text, kept) = self.live(batch, keyspace, counter, version)?.unzip();
+        let number = match increment(text.as_deref(), 1) {
+            Ok(number) if Mutant::AppendsSkipNumbers.enabled() && number % 10 == 3 => number + 1,
+            Ok(number @ 1..) => number,
+            Ok(_) => return failed(None),
+            Err(invalid) => return Ok(Err(Failure::Invalid(invalid))),
+        };
+        let key = Bytes::from(append::key(prefix, number.unsigned_abs()));
+        self.counters.push((op_index, number));
+        if Mutant::AppendsRepeatNumbers.enabled() {
+            return Ok(Ok(key));
+        }
+        let sum = Bytes::from(number.to_string());
+        self.writes.insert(counter.clone(), (Some(sum), kept.unwrap_or(Lifetime::FOREVER)));
+        let found = batch.get_unexpected(keyspace, &key, version)?;
+        let found = found.filter(|found| !found.is_absent_at(version));
+        let exists = match self.writes.contains_key(&key) {
+            true => self.live(batch, keyspace, &key, version)?.is_some(),
+            false => found.is_some(),
+        };
+        if exists {
+            return failed(found.map(found_version));
+        }
+        if found.is_none() {
+            self.created.insert(key.clone());
+        }
+        Ok(Ok(key))
     }
 
     /// Returns the key's live value after the operations so far.
@@ -182,8 +232,12 @@ impl Effects<'_> {
         key: &Bytes,
         version: u64,
     ) -> Result<Option<(Bytes, Lifetime)>, ApplyError> {
-        if let Some((value, lifetime)) = self.writes.get(key) {
-            return Ok(value.clone().map(|value| (value, *lifetime)));
+        if let Some((value, lifetime)) = self.writes.get(key).cloned() {
+            let value = value.filter(|_| !lifetime.is_over_at(version));
+            if let (Some(_), Lifetime::Until(expires_at)) = (&value, lifetime) {
+                self.depend_on(expires_at);
+            }
+            return Ok(value.map(|value| (value, lifetime)));
         }
         let Some(found) = live_value(batch, keyspace, key, version)? else { return Ok(None) };
         self.depend_on(found.expires_at_version);
@@ -251,25 +305,6 @@ impl Effects<'_> {
     }
 }
 
-/// Adds a value or a tombstone to the batch.
-pub(super) fn write_key(
-    batch: &mut IndexedBatch,
-    keyspace: u32,
-    key: &[u8],
-    value: Option<&[u8]>,
-    lifetime: Lifetime,
-    version: u64,
-) {
-    let expires_at = match lifetime {
-        Lifetime::Ttl(ttl_ms) => expiry(version, ttl_ms),
-        Lifetime::Until(expires_at) => expires_at,
-    };
-    match value {
-        Some(value) => batch.put(keyspace, key, version, value, expires_at),
-        None => batch.delete(keyspace, key, version),
-    }
-}
-
 /// Returns the key's live value at `version`. Deleted and expired values count as absent, including
 /// their version, because some replicas may have compacted them away.
 pub(super) fn live_value(
@@ -294,15 +329,6 @@ fn condition_holds(condition: &Condition, found: Option<&Versioned>) -> bool {
     }
 }
 
-/// Returns the version at which a value written at `version` expires: always above `version`, or 0
-/// for never.
-fn expiry(version: u64, ttl_ms: u64) -> u64 {
-    if ttl_ms == 0 {
-        return 0;
-    }
-    physical_ms(version).saturating_add(ttl_ms).min(LAST_MS) << COUNTER_BITS
-}
-
 pub(super) fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
     let before = match before {
         None => 0,
@@ -312,17 +338,4 @@ pub(super) fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> 
             .ok_or(Invalid::CounterNotANumber)?,
     };
     before.checked_add(by).ok_or(Invalid::CounterOverflow)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn expiry_lies_above_its_version_and_never_wraps() {
-        let version = (5 << COUNTER_BITS) + 9;
-        assert_eq!(expiry(version, 0), 0);
-        assert_eq!(expiry(version, 1), 6 << COUNTER_BITS);
-        assert_eq!(expiry(version, u64::MAX), LAST_MS << COUNTER_BITS);
-    }
 }

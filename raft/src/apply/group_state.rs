@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
+use coracle_proto::index::Index;
 use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample, is_locks_format};
 
 use super::change_log::ChangeLog;
@@ -12,6 +13,7 @@ use super::dedup::Dedup;
 use super::history::{History, Keyspaces, Pins};
 use super::hold::Holds;
 use super::import_state::ImportState;
+use super::index_state::Indexes;
 use super::lineage::{Lineage, LineageRecord};
 use super::lock_state::{EntityLockState, stored_locks};
 use super::merge_state::MergeState;
@@ -55,6 +57,8 @@ pub struct GroupState {
     pub(crate) change_log: ChangeLog,
     /// Entity locks and transaction records.
     pub(crate) locks: EntityLockState,
+    /// Index definitions, and how far each is filled.
+    pub indexes: Indexes,
     /// Merge progress.
     pub merge: MergeState,
     /// The membership as of the last applied entry. Set by the state machine.
@@ -78,14 +82,15 @@ impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
     pub fn load(batch: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
         let mut state = GroupState::read(&mut |name| batch.meta(name))?;
+        let reader = batch.reader()?;
+        state.indexes = Indexes::load(reader.view())?;
         if state.locks.has_format {
-            let reader = batch.reader()?;
             state.locks.table = stored_locks(reader.view())?;
         }
         Ok(state)
     }
 
-    /// Like [`GroupState::load`], from any source of `Meta` records, but without the locks.
+    /// Like [`GroupState::load`], from any source of `Meta` records, without locks and indexes.
     pub(crate) fn read(meta: &mut MetaSource<'_>) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
             read_record(meta, name, record, |reader| {
@@ -121,6 +126,7 @@ impl GroupState {
             lineage,
             change_log: change_log.unwrap_or_default(),
             locks: EntityLockState::new(has_locks),
+            indexes: Indexes::default(),
             merge,
             membership,
             stored_descriptor,
@@ -150,6 +156,7 @@ impl GroupState {
         }
         self.change_log.store(batch, self.locks.has_format);
         self.locks.store(batch);
+        self.indexes.store(batch);
         if let Some((lineage, rules)) = self.lineage.take_changed() {
             batch.put_meta(MetaName::LINEAGE, lineage.freeze());
             batch.put_meta(MetaName::RULES, rules.freeze());
@@ -178,6 +185,11 @@ impl GroupState {
     /// Returns the entity locks and transaction records.
     pub fn locks(&self) -> &Locks {
         &self.locks.table
+    }
+
+    /// Returns the indexes that are filled, each with its keyspace.
+    pub fn filled_indexes(&self) -> impl Iterator<Item = (u32, &Index)> {
+        self.indexes.filled()
     }
 
     /// Raises the version ceiling to an applied entry's, and moves the GC thresholds.
@@ -262,6 +274,7 @@ impl GroupState {
         self.change_log.mark_changed();
         self.lineage.mark_changed();
         self.merge.mark_changed();
+        self.indexes.mark_changed();
         self.stored_descriptor = None;
         self.store(batch);
     }

@@ -24,10 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use coracle_proto::formats;
+use coracle_proto::{formats, index};
 
 use super::hold::Holds;
 use super::import_state::{ImportState, Progress};
+pub(crate) use crate::command::COUNTER_BITS;
 use crate::command::{Hold, Pin, Settings};
 use crate::wire::{Malformed, Reader};
 
@@ -51,8 +52,8 @@ pub const PINS_MAX: usize = 64;
 /// scan holds.
 pub const PIN_MS_MAX: u64 = 600_000;
 
-/// Width of a version's logical counter.
-pub(crate) const COUNTER_BITS: u32 = 16;
+// The compaction filter must give the entries the same threshold.
+const _: () = assert!(index::HIDDEN_BIT == coracle_storage::state::key::HIDDEN_BIT);
 
 const FORMAT_VERSION: u8 = 1;
 /// The format of the settings once a keyspace's change log has been off or skipped.
@@ -134,8 +135,9 @@ pub struct History {
 }
 
 impl History {
-    /// Returns a keyspace's GC threshold.
+    /// Returns a keyspace's GC threshold, which is also that of its index entries.
     pub fn threshold(&self, keyspace: u32) -> u64 {
+        let keyspace = index::owner_of(keyspace).unwrap_or(keyspace);
         let threshold = self.threshold_without_imports(keyspace);
         match &self.imports {
             Some(imports) if !imports.has_ended && self.revision(keyspace) != REVISION_DELETED => {
@@ -223,20 +225,22 @@ impl History {
         physical_ms(self.clock).saturating_sub(RETENTION_MS) << COUNTER_BITS
     }
 
-    /// Applies settings, unless they are outdated or exceed the keyspace limit.
-    pub(crate) fn update_settings(&mut self, settings: &Settings) {
+    /// Applies settings, unless they are outdated or exceed the keyspace limit, and returns whether
+    /// it did.
+    pub(crate) fn update_settings(&mut self, settings: &Settings) -> bool {
         let exists = self.keyspaces.contains_key(&settings.keyspace);
         if settings.revision <= self.revision(settings.keyspace)
             || !exists && self.keyspaces.len() >= KEYSPACES_MAX && !self.evict_deleted()
         {
-            return;
+            return false;
         }
         let min_threshold = self.threshold(settings.keyspace);
-        let Settings { keyspace, history_ms, revision, change_log_off } = *settings;
+        let Settings { keyspace, history_ms, revision, change_log_off, .. } = *settings;
         let log = KeyspaceLog { is_off: change_log_off, from: self.unlogged_upto(keyspace) };
         let retention = Retention { history_ms, revision, min_threshold, log };
         Arc::make_mut(&mut self.keyspaces).insert(keyspace, retention);
         self.changed = true;
+        true
     }
 
     /// Frees a slot by removing the settings of a deleted keyspace, which is never read again.
@@ -529,6 +533,7 @@ mod tests {
                 history_ms: 0,
                 revision,
                 change_log_off,
+                indexes: None,
             });
         }
         history.end_entry(at(now_s));

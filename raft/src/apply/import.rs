@@ -1,7 +1,8 @@
 //! Applies imports, which write the records of a backup with given versions and expiry times.
 //!
 //! An import reads no key and stores no result. Each record has one physical key, so a repeated or
-//! late import writes what is there already, or a version that a newer one hides.
+//! late import writes what is there already, or a version that a newer one hides. Nor does it
+//! write index entries, so its keyspace's indexes must be filled anew (`indexes`).
 //!
 //! A key's versions may arrive in any order until the GC threshold passes them. The store's
 //! `filter` explains how a compaction that picked its files earlier allows for that.
@@ -63,6 +64,9 @@ pub(super) fn apply(
     if let Some(refusal) = refusal(state, &import) {
         return Ok(refusal);
     }
+    if !import.records.is_empty() {
+        state.indexes.invalidate(import.keyspace);
+    }
     let version = match import.is_restore() {
         true => write_for_restore(batch, state, context, &import)?,
         false => write_for_standby(batch, state, import),
@@ -79,9 +83,7 @@ fn write_for_restore(
     context: &EntryContext,
     import: &Import,
 ) -> Result<u64, ApplyError> {
-    let next = state.clock.max(import.position).checked_add(1);
-    let next = next.ok_or(ApplyError::ClockExhausted { index: context.index })?;
-    let version = next.max(context.timestamp);
+    let version = context.next_version(state.clock.max(import.position))?;
     batch.reserve(import.records.len());
     import.records.iter().for_each(|record| write(batch, import.keyspace, record));
     if !import.records.is_empty() {

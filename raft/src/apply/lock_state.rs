@@ -9,11 +9,11 @@ use coracle_storage_env::Mutant;
 
 use super::reply::ApplyError;
 use crate::command::descriptor::Descriptor;
-use crate::command::transaction_bytes::{
-    decode_record, encode_record, get_counters, get_list, put_counters, put_list,
+use crate::command::transaction_bytes::{decode_record, encode_record, get_counters, put_counters};
+use crate::command::{
+    Entity, Lifetime, MemberVote, RequestId, TransactionRecord, get_list, put_bytes, put_list,
 };
-use crate::command::{Entity, MemberVote, RequestId, TransactionRecord, put_bytes};
-use crate::locks::{Lifetime, Lock, Locks, ProvisionalWrite, record_name};
+use crate::locks::{Lock, Locks, ProvisionalWrite, record_name};
 use crate::wire::{Malformed, Reader};
 
 /// The locks and records in a group's replicated state.
@@ -146,9 +146,8 @@ fn put_lock(lock: &Lock, out: &mut BytesMut) {
         if let Some(value) = &write.value {
             put_bytes(out, value);
         }
-        let (Lifetime::Ttl(number) | Lifetime::Until(number)) = write.lifetime;
         out.put_u8(u8::from(matches!(write.lifetime, Lifetime::Until(_))));
-        out.put_u64(number);
+        out.put_u64(write.lifetime.number());
     });
     if !lock.members.is_empty() {
         put_list(out, &lock.members, MemberVote::put);

@@ -28,7 +28,8 @@
 //! GC threshold is dropped, because its data there is already gone. The clock moves past the
 //! neighbour's version ceiling, so no version at which the neighbour served reads is assigned
 //! again. The change log starts where the later of the two does, and the newer holds win. Entity
-//! locks and transaction records are copied.
+//! locks and transaction records are copied. The newer settings define the indexes, and each is
+//! only as far filled as on the side that is behind (`indexes`).
 //!
 //! Ending a merge raises the epoch on both sides, whether or not it had started there, so its
 //! delayed commands fail.
@@ -163,6 +164,8 @@ pub(super) fn absorb(
     let now_ms = physical_ms(context.timestamp.max(state.clock).max(other.clock));
     state.dedup.merge(batch, &other.dedup, neighbour.view, now_ms)?;
     state.locks.merge(batch, &other.locks);
+    let is_newer = |keyspace| other.history.revision(keyspace) > state.history.revision(keyspace);
+    state.indexes.merge(&other.indexes, is_newer);
     state.history.merge(&other.history);
     state.change_log.merge(&other.change_log);
     state.lineage.add_rules(&plan.rules);

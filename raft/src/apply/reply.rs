@@ -117,7 +117,7 @@ pub struct OperationResult {
     /// The key's state before the write, if its condition failed or for an applied get; also `None`
     /// if the key was absent.
     pub current: Option<CurrentValue>,
-    /// The value after an increment.
+    /// The value after an increment, or the number of an append.
     pub counter: Option<i64>,
     /// For an increment, the version at which its key expires after the write. 0 if it never does,
     /// if the write deleted it, or if a late retry finds the write below the GC threshold.
@@ -207,6 +207,12 @@ pub(super) struct EntryContext {
 }
 
 impl EntryContext {
+    /// Returns the version of the entry's next write, given the group clock.
+    pub(super) fn next_version(&self, clock: u64) -> Result<u64, ApplyError> {
+        let next = clock.checked_add(1).ok_or(ApplyError::ClockExhausted { index: self.index })?;
+        Ok(next.max(self.timestamp))
+    }
+
     pub(super) fn reply(&self, outcome: Outcome) -> Reply {
         Reply { outcome, term: self.term, index: self.index, or_earlier: false, duplicate: false }
     }

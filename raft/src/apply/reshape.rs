@@ -7,10 +7,10 @@
 //! one child replica per parent replica, at a position inside the arc. Otherwise nothing changes.
 //!
 //! The child inherits the clock, version ceiling, retention settings, pins, holds, change log,
-//! results and watermarks. So later versions exceed all that were served, pinned versions stay
-//! readable on both sides, and retries find their results. The parent's arc ends where the child's
-//! begins. Both get a new epoch, so requests with the old one are rerouted. Each side keeps only
-//! the entity locks and transaction records in its own arc.
+//! indexes, results and watermarks. So later versions exceed all that were served, pinned versions
+//! stay readable on both sides, and retries find their results. The parent's arc ends where the
+//! child's begins. Both get a new epoch, so requests with the old one are rerouted. Each side keeps
+//! only the entity locks and transaction records in its own arc.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +72,7 @@ pub(super) fn split(
     child.locks.keep_arc(&child_descriptor);
     child.lineage.inherit(version, CHILD_START);
     child.history.end_entry(version);
+    child.indexes.inherit(version);
     let reshaped =
         Reshaped { descriptor: parent, child: Some(child_descriptor), version, index: 0 };
     Ok((reshaped, SplitChild { state: child, replicas: plan.replicas.clone() }))

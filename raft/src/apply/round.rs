@@ -24,6 +24,9 @@
 //!   not conflict. The commit and the resolve both add the earlier ones that have committed. A
 //!   member whose sum then leaves its bounds joins the next round too.
 //!
+//! An append belongs to its member's home, and so draws its number in the commit, in the order of
+//! the versions. Appends to one counter therefore never conflict.
+//!
 //! To everybody else, a round is one batch: it has one lock on each entity, and one record. So
 //! reads, writes, the change feed, splits and merges follow the rules of `transaction`.
 //!
@@ -40,10 +43,10 @@ use coracle_storage_env::Mutant;
 use super::evaluate::{self, Effects};
 use super::reply::ApplyError;
 use crate::command::{
-    Action, Addition, Change, Condition, Entity, MEMBERS_MAX, Member, MemberSet, MemberVote,
-    Operation, Prepared, RequestId, Terms, TransactionRecord, Write,
+    Action, Addition, Change, Condition, Entity, Lifetime, MEMBERS_MAX, Member, MemberSet,
+    MemberVote, Operation, Prepared, RequestId, Terms, TransactionRecord, Write,
 };
-use crate::locks::{Lifetime, Lock, ProvisionalWrite};
+use crate::locks::{Lock, ProvisionalWrite};
 
 const MEMBERS_INVALID: &str = "a round lists its members in order, with all their operations";
 
@@ -106,20 +109,26 @@ fn add_member(
     lock: &mut Lock,
     uses: &mut BTreeMap<Bytes, KeyUse>,
     (number, part): (u8, &Write),
-    effects: Effects<'_>,
+    effects: Effects,
 ) -> Result<Terms, ApplyError> {
     let mut only_adds: BTreeMap<&Bytes, bool> = BTreeMap::new();
     for operation in &part.operations {
-        *only_adds.entry(&operation.key).or_insert(true) &= amount(operation).is_some();
+        // A sum that expires at once is lost to the increments after it.
+        let is_lost = operation.change.lifetime().is_some_and(|it| it.is_over_at(lock.version));
+        *only_adds.entry(&operation.key).or_insert(true) &= amount(operation).is_some() && !is_lost;
     }
     let writes = effects.writes.len() as u32;
-    for (key, (value, lifetime)) in effects.writes {
-        let is_addition = only_adds[key] && keeps_expiry(batch, lock, key, lifetime)?;
+    for (key, (value, lifetime)) in &effects.writes {
+        let is_addition = only_adds[key] && keeps_expiry(batch, lock, key, *lifetime)?;
         only_adds.insert(key, is_addition);
         let first = lock.writes.len() as u32;
         let used = uses.entry(key.clone()).or_insert(KeyUse { first, ..KeyUse::default() });
         *if is_addition { &mut used.adders } else { &mut used.writers } |= 1 << number;
-        lock.writes.push(ProvisionalWrite { key: key.clone(), value, lifetime });
+        lock.writes.push(ProvisionalWrite {
+            key: key.clone(),
+            value: value.clone(),
+            lifetime: *lifetime,
+        });
     }
     let (mut conflicts, mut additions) = (0, Vec::new());
     for (index, operation) in (0u32..).zip(&part.operations) {
@@ -156,12 +165,11 @@ fn keeps_expiry(
     key: &Bytes,
     lifetime: Lifetime,
 ) -> Result<bool, ApplyError> {
-    Ok(match lifetime {
-        Lifetime::Until(_) => true,
-        Lifetime::Ttl(0) => evaluate::live_value(batch, lock.entity.keyspace, key, lock.version)?
-            .is_none_or(|found| found.expires_at_version == 0),
-        Lifetime::Ttl(_) => Mutant::RoundsRenewExpiry.enabled(),
-    })
+    if matches!(lifetime, Lifetime::Ttl(1..)) {
+        return Ok(Mutant::RoundsRenewExpiry.enabled());
+    }
+    let found = evaluate::live_value(batch, lock.entity.keyspace, key, lock.version)?;
+    Ok(found.map_or(0, |found| found.expires_at_version) == lifetime.expiry(lock.version))
 }
 
 /// Returns the members that write a key on which an operation depends.

@@ -19,9 +19,9 @@ use std::iter::once;
 use coracle_storage::state::IndexedBatch;
 use coracle_storage_env::Mutant;
 
-use super::change_log::EntryChanges;
 use super::evaluate::{self, Failure};
 use super::group_state::GroupState;
+use super::key_writer::KeyWriter;
 use super::reply::{ApplyError, EntryContext};
 use super::transaction::meets_lock;
 use crate::command::{
@@ -66,7 +66,7 @@ pub(super) fn find_locked(
 /// Decides a batch whose id is new and whose entities are unlocked. If it commits, writes all keys.
 pub(super) fn apply(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &GroupState,
     context: &EntryContext,
     (home, others): (&Write, &[Write]),
@@ -91,7 +91,7 @@ pub(super) fn apply(
     }
     let (mut counters, mut first) = (Vec::new(), 0);
     for (part, effects) in evaluated {
-        effects.write(batch, changes, part.keyspace, version);
+        effects.write(batch, writer, part.keyspace, version)?;
         counters.extend(effects.counters.iter().map(|&(index, number)| (first + index, number)));
         first += part.operations.len() as u32;
     }

@@ -42,9 +42,9 @@ use bytes::BytesMut;
 use coracle_storage::state::IndexedBatch;
 use coracle_storage_env::Mutant;
 
-use super::change_log::EntryChanges;
 use super::group_state::GroupState;
 use super::history::COUNTER_BITS;
+use super::key_writer::KeyWriter;
 use super::reply::{ApplyError, EntryContext};
 use super::result::{StoredResult, Verdict};
 use super::{evaluate, round};
@@ -56,6 +56,7 @@ use crate::locks::{LOCKS_MAX, Lock, Locks, PROVISIONAL_BYTES_MAX, ProvisionalWri
 
 const RANGE_CHECK_IN_WRITE: &str = "a range check is valid only in a commit";
 const DELETE_RANGE_IN_STEP: &str = "a commit cannot hold a delete-range";
+const APPEND_IN_PREPARE: &str = "an append must belong to the first entity of its commit";
 const COMMITTED_TOO_EARLY: &str = "the commit version is not above the version of the prepare";
 
 /// Validates what differs between steps and writes, independently of the state.
@@ -64,6 +65,9 @@ pub(super) fn invalid_reason(request: &Write, action: &Action) -> Option<&'stati
     match action {
         Action::Write => {
             has(|change| matches!(change, Change::CheckRange(_))).then_some(RANGE_CHECK_IN_WRITE)
+        }
+        Action::Prepare { .. } if has(|change| matches!(change, Change::Append { .. })) => {
+            Some(APPEND_IN_PREPARE)
         }
         Action::Resolve { prepared, committed, .. } if committed <= prepared => {
             Some(COMMITTED_TOO_EARLY)
@@ -124,7 +128,7 @@ pub(super) fn apply_unstored(
                 false => state.locks().get(entity, prepared),
             };
             if let Some(lock) = lock.cloned() {
-                resolve(batch, state, &lock, committed, members);
+                resolve(batch, state, &lock, committed, members)?;
             }
         }
         Action::Discard { prepared } => {
@@ -184,7 +188,7 @@ fn prepare(
         }
         (lock.expiry, lock.counters) = (effects.expiry, effects.counters);
         for (key, (value, lifetime)) in effects.writes {
-            lock.writes.push(ProvisionalWrite { key: key.clone(), value, lifetime });
+            lock.writes.push(ProvisionalWrite { key, value, lifetime });
         }
     } else {
         round::prepare(batch, request, members, &mut lock)?;
@@ -200,7 +204,7 @@ fn prepare(
 /// Decides a batch whose id is new and, if it commits, writes the home's keys and the record.
 fn commit(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &mut GroupState,
     request: &Write,
     votes: &[Vote],
@@ -227,7 +231,7 @@ fn commit(
         Ok(effects) => effects,
         Err(failure) => return refused(home, failure.into()),
     };
-    effects.write(batch, changes, request.keyspace, version);
+    effects.write(batch, writer, request.keyspace, version)?;
     if !participants.is_empty() {
         let participants = participants.iter().map(|it| (it.entity, it.version)).collect();
         let record = TransactionRecord { id: request.id, home, version, participants, members: 0 };
@@ -256,7 +260,7 @@ pub(super) fn close(
 /// would commit although it has withdrawn.
 pub(super) fn commit_or_withdraw(
     batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
+    writer: &mut KeyWriter,
     state: &mut GroupState,
     context: &EntryContext,
     (request, votes, withdraws): (&Write, &[Vote], bool),
@@ -273,7 +277,7 @@ pub(super) fn commit_or_withdraw(
     }
     // A caller that repeats its sequence numbers may have used the marker's id.
     let withdraws = withdraws && (found.is_none() || has_withdrawn);
-    match commit(batch, changes, state, request, votes, version)? {
+    match commit(batch, writer, state, request, votes, version)? {
         Err(Refusal { entity, cause: Cause::Locked, .. }) if withdraws => {
             if !has_withdrawn {
                 close(batch, state, context, &marker, version)?;
@@ -298,20 +302,18 @@ fn resolve(
     lock: &Lock,
     committed: u64,
     members: MemberSet,
-) {
-    // Other change records of this shard may begin at the same version, as with imports.
-    let mut changes = state.change_log.begin_import(&state.history, lock.writes.len());
-    let keyspace = lock.entity.keyspace;
+) -> Result<(), ApplyError> {
+    let mut writer = KeyWriter::for_resolve(state, lock);
     let mut write = |ProvisionalWrite { key, value, lifetime }: &ProvisionalWrite, version| {
-        evaluate::write_key(batch, keyspace, key, value.as_deref(), *lifetime, version);
-        changes.add(batch, keyspace, key, version);
+        writer.write(batch, (lock.entity.keyspace, key), (value.as_deref(), *lifetime), version)
     };
     if lock.members.is_empty() {
-        lock.writes.iter().for_each(|it| write(it, committed));
+        lock.writes.iter().try_for_each(|it| write(it, committed))?;
     }
     for (number, it) in round::writes_of(lock, members) {
-        write(&it, committed + u64::from(number));
+        write(&it, committed + u64::from(number))?;
     }
-    changes.finish(batch);
+    writer.finish(batch);
     state.locks.unlock(batch, lock);
+    Ok(())
 }

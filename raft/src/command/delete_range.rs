@@ -7,7 +7,7 @@ use coracle_proto::ring;
 
 use super::encoding::{DecodeError, put_bytes};
 use super::entity_rules::{get_rule, put_rule};
-use crate::wire::Reader;
+use crate::wire::{Malformed, Reader};
 
 /// Bytes charged per key that a delete-range may delete: a tombstone with a short key, plus batch
 /// overhead. Limits an entry to about ten thousand keys and a group's queue to a few hundred
@@ -37,8 +37,8 @@ pub struct DeleteRange {
     pub hashing: Option<KeyHashing>,
 }
 
-/// The constants that map a keyspace's keys to the ring. The write carries them because apply reads
-/// no settings.
+/// The constants that map a keyspace's keys to the ring. Commands carry them because apply reads
+/// no shard map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyHashing {
     /// The keyspace's entity rule.
@@ -51,6 +51,15 @@ impl KeyHashing {
     /// Returns a key's ring position.
     pub fn position(&self, keyspace: u32, key: &[u8]) -> u64 {
         ring::position(self.hash_seed, keyspace, self.rule.entity(key)).0
+    }
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        put_rule(out, &self.rule);
+        out.put_u64(self.hash_seed);
+    }
+
+    pub(crate) fn get(reader: &mut Reader) -> Result<KeyHashing, Malformed> {
+        Ok(KeyHashing { rule: get_rule(reader)?, hash_seed: reader.u64()? })
     }
 }
 
@@ -69,9 +78,7 @@ impl DeleteRange {
         out.put_u64(self.fence);
         out.put_u8(u8::from(self.atomic));
         out.put_u8(u8::from(self.hashing.is_some()));
-        let Some(KeyHashing { rule, hash_seed }) = self.hashing else { return };
-        put_rule(out, &rule);
-        out.put_u64(hash_seed);
+        self.hashing.iter().for_each(|hashing| hashing.put(out));
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<DeleteRange, DecodeError> {
@@ -83,10 +90,7 @@ impl DeleteRange {
         };
         let hashing = match reader.u8()? {
             0 => None,
-            1 => {
-                let rule = get_rule(reader)?;
-                Some(KeyHashing { rule, hash_seed: reader.u64()? })
-            }
+            1 => Some(KeyHashing::get(reader)?),
             found => return Err(DecodeError::UnknownKind { what: "ownership", found }),
         };
         Ok(DeleteRange { end, limit, fence, atomic, hashing })

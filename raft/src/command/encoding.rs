@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::wire::Malformed;
+use crate::wire::{Malformed, Reader};
 
 /// The only command format that this release writes and reads. It is an entry's first byte; 0 and
 /// 255 mark Raft's own entries.
@@ -38,4 +38,17 @@ pub(super) fn put_len(out: &mut BytesMut, len: usize) {
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_len(out, bytes.len());
     out.put_slice(bytes);
+}
+
+pub(crate) fn put_list<T>(out: &mut BytesMut, items: &[T], put: impl Fn(&T, &mut BytesMut)) {
+    put_len(out, items.len());
+    items.iter().for_each(|item| put(item, out));
+}
+
+pub(crate) fn get_list<T>(
+    reader: &mut Reader,
+    get: impl Fn(&mut Reader) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    let count = reader.count(1)?;
+    (0..count).map(|_| get(reader)).collect()
 }

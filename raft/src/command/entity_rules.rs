@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
 use coracle_proto::entity::EntityRule;
-use coracle_proto::ring;
 use coracle_proto::shard_map::{SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::{index, ring};
 
 use crate::wire::{Malformed, Reader};
 
@@ -39,8 +39,22 @@ impl EntityRules {
         EntityRules { hash_seed: map.hash_seed(), keyspaces }
     }
 
-    /// Returns a key's ring position; `None` if the keyspace's rule is unknown.
+    /// Adds each keyspace's hidden twin, for a reader of the listed keyspaces that wants the index
+    /// entries too.
+    pub fn with_entries(mut self) -> EntityRules {
+        let hidden = self.keyspaces.iter().map(|(id, rule)| (index::hidden_keyspace(*id), *rule));
+        let hidden = Vec::from_iter(hidden);
+        self.keyspaces.extend(hidden);
+        self
+    }
+
+    /// Returns a key's ring position, which is also that of its index entries. `None` if the
+    /// keyspace's rule is unknown.
     pub fn position(&self, keyspace: u32, key: &[u8]) -> Option<u64> {
+        let (keyspace, key) = match index::owner_of(keyspace) {
+            Some(owner) => (owner, index::key_of(key)?),
+            None => (keyspace, key),
+        };
         let rule = self.keyspaces.get(&keyspace)?;
         Some(ring::position(self.hash_seed, keyspace, rule.entity(key)).0)
     }

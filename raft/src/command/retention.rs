@@ -3,10 +3,11 @@
 
 use bytes::{BufMut, BytesMut};
 
+use super::index::IndexSet;
 use crate::wire::{Malformed, Reader};
 
-/// A keyspace's retention settings, as replicated in a group.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+/// A keyspace's retention settings and indexes, as replicated in a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The keyspace.
     pub keyspace: u32,
@@ -16,6 +17,16 @@ pub struct Settings {
     pub revision: u64,
     /// Whether the keyspace's changes stay out of the change log.
     pub change_log_off: bool,
+    /// All its indexes. The group drops those that are not among them.
+    pub indexes: Option<IndexSet>,
+}
+
+/// The encodings of a list of settings. Each adds a field, which older programs lack.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Layout {
+    Plain,
+    WithLog,
+    WithIndexes,
 }
 
 /// A request to keep a version readable.
@@ -40,31 +51,46 @@ pub struct Hold {
     pub keep_ms: u64,
 }
 
+impl Layout {
+    /// Returns the oldest that holds a list.
+    pub(super) fn of(all: &[Settings]) -> Layout {
+        let needed = |settings: &Settings| match settings.indexes {
+            Some(_) => Layout::WithIndexes,
+            None if settings.change_log_off => Layout::WithLog,
+            None => Layout::Plain,
+        };
+        all.iter().map(needed).max().unwrap_or(Layout::Plain)
+    }
+}
+
 impl Settings {
-    /// Returns the encoded size.
-    pub(crate) fn bytes(with_flag: bool) -> usize {
-        20 + usize::from(with_flag)
+    /// Returns the encoded size of a list, without its count.
+    pub(super) fn size_of(all: &[Settings]) -> usize {
+        let (layout, mut out) = (Layout::of(all), BytesMut::new());
+        all.iter().for_each(|settings| settings.put(&mut out, layout));
+        out.len()
     }
 
-    /// Returns whether a list needs the encoding with `change_log_off`, which older programs lack.
-    pub(crate) fn need_flag(all: &[Settings]) -> bool {
-        all.iter().any(|settings| settings.change_log_off)
-    }
-
-    pub(crate) fn put(&self, out: &mut BytesMut, with_flag: bool) {
+    pub(super) fn put(&self, out: &mut BytesMut, layout: Layout) {
         out.put_u32(self.keyspace);
         out.put_u64(self.history_ms);
         out.put_u64(self.revision);
-        if with_flag {
+        if layout >= Layout::WithLog {
             out.put_u8(u8::from(self.change_log_off));
+        }
+        if layout >= Layout::WithIndexes {
+            out.put_u8(u8::from(self.indexes.is_some()));
+            self.indexes.iter().for_each(|indexes| indexes.put(out));
         }
     }
 
-    pub(crate) fn get(reader: &mut Reader, with_flag: bool) -> Result<Settings, Malformed> {
+    pub(super) fn get(reader: &mut Reader, layout: Layout) -> Result<Settings, Malformed> {
         let keyspace = reader.u32()?;
         let (history_ms, revision) = (reader.u64()?, reader.u64()?);
-        let change_log_off = with_flag && reader.u8()? != 0;
-        Ok(Settings { keyspace, history_ms, revision, change_log_off })
+        let change_log_off = layout >= Layout::WithLog && reader.u8()? != 0;
+        let indexes =
+            if layout >= Layout::WithIndexes { reader.option(IndexSet::get)? } else { None };
+        Ok(Settings { keyspace, history_ms, revision, change_log_off, indexes })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::encoding::{DecodeError, FORMAT_VERSION, put_bytes, put_len};
+use super::encoding::{DecodeError, FORMAT_VERSION, get_list, put_bytes, put_len, put_list};
 use super::transaction::{
     Action, Addition, Cause, Claim, Committed, Decision, Entity, FailedCondition, LogPlace, Member,
     MemberVote, Prepared, Refusal, Reserved, Step, StepOutcome, Terms, TransactionRecord, Vote,
@@ -478,19 +478,6 @@ pub(crate) fn put_counters(out: &mut BytesMut, counters: &[(u32, i64)]) {
 
 pub(crate) fn get_counters(reader: &mut Reader) -> Result<Vec<(u32, i64)>, Malformed> {
     get_list(reader, |reader| Ok((reader.u32()?, reader.u64()? as i64)))
-}
-
-pub(crate) fn put_list<T>(out: &mut BytesMut, items: &[T], put: impl Fn(&T, &mut BytesMut)) {
-    put_len(out, items.len());
-    items.iter().for_each(|item| put(item, out));
-}
-
-pub(crate) fn get_list<T>(
-    reader: &mut Reader,
-    get: impl Fn(&mut Reader) -> Result<T, Malformed>,
-) -> Result<Vec<T>, Malformed> {
-    let count = reader.count(1)?;
-    (0..count).map(|_| get(reader)).collect()
 }
 
 /// Returns the format version, followed by what `put` writes.

@@ -153,8 +153,8 @@ impl Group {
     }
 
     /// Estimates a keyspace's bytes in this replica: compressed in files, plus its write buffers.
-    /// Includes old versions until they are compacted, but no out-of-range keys. Returns 0 while
-    /// the store is closed or being replaced.
+    /// Includes index entries, and old versions until they are compacted, but no out-of-range keys.
+    /// Returns 0 while the store is closed or being replaced.
     pub async fn keyspace_bytes(&self, keyspace: u32) -> u64 {
         let state = self.state.clone();
         let bytes = blocking(&*self.context.exec, move || state.keyspace_bytes(keyspace)).await;

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::index::hidden_keyspace;
 use coracle_proto::shard_map::META_SHARD;
 use coracle_storage::ReplicaId;
 use coracle_storage::state::{Kind, SweepMode, key};
@@ -75,23 +76,29 @@ impl Host {
             if let Err(error) = self.sweep_old_values(&group, keyspace).await {
                 tracing::info!(shard = %group.shard(), keyspace, %error, "reclaim postponed");
                 // This fails only if the store is closed, and then nothing is tracked.
-                let _ = group.with_state(move |state| state.untrack_deletes(keyspace)).await;
+                for id in [keyspace, hidden_keyspace(keyspace)] {
+                    let _ = group.with_state(move |state| state.untrack_deletes(id)).await;
+                }
             }
         }
     }
 
     /// Deletes are known exactly. Values that have expired or were replaced leave no such trace.
     async fn sweep_old_values(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
-        group.with_state(move |state| state.track_deletes(keyspace)).await?;
-        if let Some(range) = group.with_state(move |state| state.take_due_deletes(keyspace)).await?
-        {
-            self.sweep_range(group, range).await?;
+        let with_entries = [keyspace, hidden_keyspace(keyspace)];
+        for id in with_entries {
+            group.with_state(move |state| state.track_deletes(id)).await?;
+            if let Some(range) = group.with_state(move |state| state.take_due_deletes(id)).await? {
+                self.sweep_range(group, range).await?;
+            }
         }
         let old = group.old_versions(keyspace, (0, group.threshold(keyspace))).await;
         if old.values.iter().map(|(_, bytes)| bytes).sum::<u64>()
             > old.keyspace_bytes / DEAD_DIVISOR
         {
-            self.sweep_range(group, key::data_range(keyspace, b"", None)).await?;
+            for id in with_entries {
+                self.sweep_range(group, key::data_range(id, b"", None)).await?;
+            }
         }
         Ok(())
     }

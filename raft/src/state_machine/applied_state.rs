@@ -26,7 +26,9 @@ use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, membe
 use super::lookups::lookups;
 use super::recent_imports::AppliedImport;
 use crate::apply::history::History;
-use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
+use crate::apply::{
+    Applied, GroupState, Indexes, Neighbour, Reply, SplitChild, apply, stored_reply,
+};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::command::{self, AbsorbShard, Action, RequestId, Write};
@@ -212,6 +214,10 @@ impl AppliedState {
     /// Returns the retention state as of the last batch.
     pub(crate) fn history(&self) -> History {
         self.0.summary.read().history.clone()
+    }
+
+    pub(crate) fn indexes(&self) -> Indexes {
+        self.0.summary.read().indexes.clone()
     }
 
     pub(crate) fn change_log_from(&self) -> Option<u64> {
@@ -413,7 +419,7 @@ impl AppliedState {
         let draft = self.0.current.read().draft()?;
         let mut indexed = draft.store.indexed_batch();
         if let Some(prefetcher) = self.prefetcher(&draft.store) {
-            indexed.expect_reads(prefetcher, lookups(entries));
+            indexed.expect_reads(prefetcher, lookups(entries, &draft.group));
         }
         draft.evaluate(indexed, entries, neighbour)
     }

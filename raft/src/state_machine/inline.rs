@@ -129,9 +129,12 @@ impl Probe<'_> {
             }
             Action::Prepare { .. } => self.operations(write),
             // Its keys are not in the entry. If its prepare is in this batch, they have counted.
-            Action::Resolve { prepared, .. } => locks
-                .get(write.entity(), prepared)
-                .is_none_or(|lock| self.add(lock.keys().count() + lock.bytes() / OPERATION_BYTES)),
+            Action::Resolve { prepared, .. } => {
+                locks.get(write.entity(), prepared).is_none_or(|lock| {
+                    self.add(lock.bytes() / OPERATION_BYTES)
+                        && lock.keys().all(|key| self.key(write.keyspace, key, false))
+                })
+            }
             Action::CommitRound { .. } | Action::Recall => {
                 self.write(write, now_ms)
                     && action.members().iter().all(|it| self.step(&it.commit, now_ms))
@@ -145,15 +148,21 @@ impl Probe<'_> {
     }
 
     fn operations(&mut self, write: &Write) -> bool {
-        write.operations.iter().all(|operation| {
+        write.operations.iter().all(|operation| match operation.change {
             // The reply of a get reads an older version, which the cache does not hold.
-            if let Change::Get | Change::DeleteRange(_) | Change::CheckRange(_) = operation.change {
-                return false;
-            }
-            let reads = operation.reads_key();
-            self.add(1 + usize::from(reads))
-                && (!reads || self.store.is_small_and_cached(write.keyspace, &operation.key))
+            Change::Get | Change::DeleteRange(_) | Change::CheckRange(_) => false,
+            // The key that it reads depends on the batch's earlier writes.
+            Change::Append { .. } => false,
+            _ => self.key(write.keyspace, &operation.key, operation.reads_key()),
         })
+    }
+
+    /// Counts an operation on a key. It also `reads` the key if that has index entries to change.
+    fn key(&mut self, keyspace: u32, key: &[u8], reads: bool) -> bool {
+        let entries = self.group.indexes.of_key(keyspace, key).count();
+        let reads = reads || entries > 0;
+        self.add(1 + usize::from(reads) + entries)
+            && (!reads || self.store.is_small_and_cached(keyspace, key))
     }
 
     fn add(&mut self, cost: usize) -> bool {

@@ -10,7 +10,7 @@ use super::child_backlog::ChildBacklog;
 use super::recent_imports::RecentImports;
 use crate::apply::dedup::{DedupSize, RefusedClient};
 use crate::apply::history::History;
-use crate::apply::{GroupState, Membership, MergeState};
+use crate::apply::{GroupState, Indexes, Membership, MergeState};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::entry::{decode_stored_membership, get_log_id, put_log_id};
@@ -51,6 +51,7 @@ pub(super) struct Summary {
     pub(super) history: History,
     pub(super) change_log_from: Option<u64>,
     pub(super) locks: Locks,
+    pub(super) indexes: Indexes,
     /// Weak, so that statistics do not keep a store open during a swap.
     pub(super) engine: Weak<dyn Engine>,
     /// Expires when the store is closed.
@@ -93,6 +94,7 @@ impl LiveState {
             history: self.group.history.clone(),
             change_log_from: self.group.change_log_from(),
             locks: self.group.locks().clone(),
+            indexes: self.group.indexes.clone(),
             engine: Arc::downgrade(store.engine()),
             open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,

@@ -3,37 +3,67 @@
 
 use std::iter::once;
 
+use bytes::Bytes;
 use coracle_storage::state::{Lookup, Wanted};
 use openraft::EntryPayload;
 
-use crate::command::{Change, Command, TimestampedCommand, Write};
+use crate::apply::{GroupState, Indexes};
+use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write};
+use crate::locks::Locks;
 use crate::types::Entry;
 
-/// Returns the lookups of these entries in order. It decodes an entry only when it gets there.
-pub(super) fn lookups(entries: &[Entry]) -> impl Iterator<Item = Lookup> + Send + 'static {
+/// Returns the lookups of these entries in order, for a group in this state. It decodes an entry
+/// only when it gets there.
+pub(super) fn lookups(
+    entries: &[Entry],
+    group: &GroupState,
+) -> impl Iterator<Item = Lookup> + Send + use<> {
     let commands = entries.iter().filter_map(|entry| match &entry.payload {
         EntryPayload::Normal(command) => Some(command.0.clone()),
         _ => None,
     });
-    Vec::from_iter(commands).into_iter().flat_map(|command| {
-        match TimestampedCommand::decode(&command).map(|decoded| decoded.command) {
-            Ok(Command::Writes(writes)) => writes.iter().flat_map(of_write).collect(),
-            Ok(Command::Steps(steps)) => {
-                let writes = steps.iter().flat_map(|it| once(&it.write).chain(it.action.carried()));
-                writes.flat_map(of_write).collect()
+    let (indexes, locks) = (group.indexes.clone(), group.locks().clone());
+    Vec::from_iter(commands).into_iter().flat_map(move |command| match TimestampedCommand::decode(
+        &command,
+    )
+    .map(|decoded| decoded.command)
+    {
+        Ok(Command::Writes(writes)) => {
+            writes.iter().flat_map(|write| of_write(write, &indexes)).collect()
+        }
+        Ok(Command::Steps(steps)) => {
+            steps.iter().flat_map(|step| of_step(step, &indexes, &locks)).collect()
+        }
+        _ => Vec::new(),
+    })
+}
+
+/// A resolve whose lock is newer than `locks` finds its keys among those of its prepare.
+fn of_step(Step { write, action }: &Step, indexes: &Indexes, locks: &Locks) -> Vec<Lookup> {
+    let Action::Resolve { prepared, .. } = *action else {
+        return once(write).chain(action.carried()).flat_map(|it| of_write(it, indexes)).collect();
+    };
+    let keys = locks.get(write.entity(), prepared).into_iter().flat_map(|lock| lock.keys());
+    let read = keys.filter(|key| indexes.covers(write.keyspace, key));
+    read.map(|key| lookup(write, key, Wanted::Newest)).collect()
+}
+
+fn of_write(write: &Write, indexes: &Indexes) -> impl Iterator<Item = Lookup> {
+    write.operations.iter().filter_map(move |operation| {
+        let key = &operation.key;
+        match &operation.change {
+            Change::CheckRange(_) => Some(lookup(write, key, Wanted::RangeStart)),
+            // Its numbered key is not known yet. That key is nearly always new, and a bloom filter
+            // says so.
+            Change::Append { counter, .. } => Some(lookup(write, counter, Wanted::Newest)),
+            _ => {
+                let reads_old = operation.replaces_key() && indexes.covers(write.keyspace, key);
+                (operation.reads_key() || reads_old).then(|| lookup(write, key, Wanted::Newest))
             }
-            _ => Vec::new(),
         }
     })
 }
 
-fn of_write(write: &Write) -> impl Iterator<Item = Lookup> {
-    write.operations.iter().filter_map(|operation| {
-        let wants = match operation.change {
-            Change::CheckRange(_) => Wanted::RangeStart,
-            _ if operation.reads_key() => Wanted::Newest,
-            _ => return None,
-        };
-        Some(Lookup { keyspace: write.keyspace, key: operation.key.clone(), wants })
-    })
+fn lookup(write: &Write, key: &Bytes, wants: Wanted) -> Lookup {
+    Lookup { keyspace: write.keyspace, key: key.clone(), wants }
 }

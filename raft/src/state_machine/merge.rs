@@ -6,6 +6,7 @@
 use std::io;
 
 use coracle_proto::entity::EntityRule;
+use coracle_proto::index;
 use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, View, key};
 use coracle_storage_env::Mutant;
 
@@ -192,8 +193,8 @@ impl AppliedState {
         let Compacted { store, group, pause_count } = compacted;
         let rules = group.known_keyspaces();
         let keyspaces = store.keyspaces().map_err(io::Error::other)?;
-        let has_all_rules =
-            group.merge.merging.is_some() || keyspaces.iter().all(|it| rules.contains_key(it));
+        let has_rule = |id: &u32| rules.contains_key(&index::owner_of(*id).unwrap_or(*id));
+        let has_all_rules = group.merge.merging.is_some() || keyspaces.iter().all(has_rule);
         let epoch = group.descriptor.as_ref().map_or(0, |descriptor| descriptor.epoch);
         {
             // The lock keeps batches from changing the arc.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use coracle_storage::state::{CachedReads, Filter, FilterState, Prefetcher, Reader};
 
 use super::applied_state::AppliedState;
+use crate::apply::Indexes;
 use crate::apply::history::History;
 use crate::command::descriptor::Descriptor;
 use crate::error::GroupError;
@@ -34,6 +35,8 @@ pub struct ReadView {
     pub change_log_from: Option<u64>,
     /// The locks and transaction records of this view.
     pub locks: Locks,
+    /// The indexes of this view.
+    pub indexes: Indexes,
     history: History,
     filter: Arc<Filter>,
     /// The membership as of this view.
@@ -121,6 +124,7 @@ impl AppliedState {
             clock: current.group.clock,
             change_log_from: current.group.change_log_from(),
             locks: current.group.locks().clone(),
+            indexes: current.group.indexes.clone(),
             history: current.group.history.clone(),
             filter: store.filter().clone(),
             membership: current.membership.clone(),
@@ -145,6 +149,7 @@ impl AppliedState {
             clock: summary.clock,
             change_log_from: summary.change_log_from,
             locks: summary.locks.clone(),
+            indexes: summary.indexes.clone(),
             history: summary.history.clone(),
             filter: summary.filter.clone(),
             membership: summary.membership.clone(),

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_proto::index::hidden_keyspace;
 use coracle_storage::ReplicaId;
 use coracle_storage::state::{Kind, MetaName, OldVersions, ReplicaState, SweepMode, key};
 
@@ -184,26 +185,41 @@ impl AppliedState {
         self.store().map(|store| store.deletes().untrack(keyspace))
     }
 
-    /// See [`ReplicaState::old_versions`].
+    /// See [`ReplicaState::old_versions`]. Includes the keyspace's index entries.
     pub(crate) fn old_versions(
         &self,
         keyspace: u32,
         between: (u64, u64),
     ) -> io::Result<OldVersions> {
-        self.store()?.old_versions(keyspace, between).map_err(io::Error::other)
+        let store = self.store()?;
+        let estimate = |id| store.old_versions(id, between).map_err(io::Error::other);
+        let (mut old, entries) = (estimate(keyspace)?, estimate(hidden_keyspace(keyspace))?);
+        old.keyspace_bytes += entries.keyspace_bytes;
+        old.values.extend(entries.values);
+        Ok(old)
     }
 
-    /// See [`ReplicaState::recent_bytes`]. Counts only the arc.
+    /// See [`ReplicaState::recent_bytes`]. Counts only the arc, with the index entries.
     pub(crate) fn recent_bytes(&self, keyspace: u32, horizon: u64) -> io::Result<u64> {
-        let bytes = self.store()?.recent_bytes(keyspace, horizon).map_err(io::Error::other)?;
-        Ok(self.without_out_of_range(bytes))
+        let store = self.store()?;
+        self.bytes_with_entries(keyspace, |id| store.recent_bytes(id, horizon))
     }
 
-    /// Estimates a keyspace's bytes in the arc. May read files.
+    /// Estimates the bytes of a keyspace and its index entries in the arc. May read files.
     pub(crate) fn keyspace_bytes(&self, keyspace: u32) -> io::Result<u64> {
-        let range = key::data_range(keyspace, b"", None);
-        let bytes = self.store()?.engine().approximate_bytes_in(range).map_err(io::Error::other)?;
-        Ok(self.without_out_of_range(bytes))
+        let store = self.store()?;
+        let stored = |id| store.engine().approximate_bytes_in(key::data_range(id, b"", None));
+        self.bytes_with_entries(keyspace, stored)
+    }
+
+    fn bytes_with_entries(
+        &self,
+        keyspace: u32,
+        estimate: impl Fn(u32) -> Result<u64, coracle_storage::Error>,
+    ) -> io::Result<u64> {
+        let bytes: Result<u64, _> =
+            [keyspace, hidden_keyspace(keyspace)].into_iter().map(estimate).sum();
+        Ok(self.without_out_of_range(bytes.map_err(io::Error::other)?))
     }
 }
 

@@ -8,8 +8,8 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, Condition, DecodeError, DeleteRange, EndMerge,
-    FreezeShard, Hold, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
-    SplitShard, TimestampedCommand, Write,
+    FreezeShard, Hold, KeyHashing, Lifetime, NO_FENCE, Operation, Pin, PlannedState, RequestId,
+    Settings, SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use proptest::collection::vec;
@@ -39,7 +39,10 @@ fn sample() -> TimestampedCommand {
                     operation(
                         b"a",
                         None,
-                        Change::Put { value: Bytes::from_static(b"vv"), ttl_ms: 1000 },
+                        Change::Put {
+                            value: Bytes::from_static(b"vv"),
+                            lifetime: Lifetime::Ttl(1000),
+                        },
                     ),
                     operation(b"", Some(Condition::IfAbsent), Change::Delete),
                 ],
@@ -67,7 +70,8 @@ fn hex(bytes: &[u8]) -> String {
 fn golden_bytes_of_an_increment_that_keeps_its_ttl() {
     let mut entry = sample();
     let Command::Writes(writes) = &mut entry.command else { panic!("the sample has writes") };
-    writes[1].operations[1].change = Change::IncrementKeepTtl { by: -2, ttl_ms: 1000 };
+    writes[1].operations[1].change =
+        Change::IncrementKeepTtl { by: -2, lifetime: Lifetime::Ttl(1000) };
     let released = hex(&sample().encode());
     let before_change = released.strip_suffix("04").expect("the sample ends with a check");
     let change = "06".to_string() + "fffffffffffffffe" + "00000000000003e8";
@@ -116,13 +120,6 @@ fn golden_bytes_of_every_command() {
             + "0100000000000000030000000000000001"
             + "0100000000000000040000000000000000"
     );
-    let settings = Settings { keyspace: 7, history_ms: 0x0102, revision: 3, change_log_off: false };
-    assert_eq!(
-        hex(&timestamped(Command::Settings(vec![settings])).encode()),
-        "010400000000000000010000000000000002".to_string()
-            + "00000001"
-            + "0000000700000000000001020000000000000003"
-    );
     let pin = Pin { keyspace: 7, version: 0x0A_0001, until_ms: 0x0B };
     assert_eq!(
         hex(&timestamped(Command::Pin(pin)).encode()),
@@ -145,6 +142,24 @@ fn golden_bytes_of_every_command() {
             + "000000010100000000" // whole
             + "00000002020000002f" // delimiter
             + "000000030300000004" // prefix
+    );
+}
+
+#[test]
+fn golden_bytes_of_settings() {
+    let timestamped = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command };
+    let settings = Settings {
+        keyspace: 7,
+        history_ms: 0x0102,
+        revision: 3,
+        change_log_off: false,
+        indexes: None,
+    };
+    assert_eq!(
+        hex(&timestamped(Command::Settings(vec![settings])).encode()),
+        "010400000000000000010000000000000002".to_string()
+            + "00000001"
+            + "0000000700000000000001020000000000000003"
     );
 }
 
@@ -293,6 +308,8 @@ fn unknown_version_and_unknown_kinds_are_errors() {
         changed(operation + 6, 99),
         Err(DecodeError::UnknownKind { what: "change", found: 99 })
     );
+    let check_with_expiry = changed(good.len() - 1, 0x84);
+    assert_eq!(check_with_expiry, Err(DecodeError::UnknownKind { what: "change", found: 0x84 }));
     assert!(matches!(TimestampedCommand::decode(&Bytes::new()), Err(DecodeError::Malformed(_))));
 }
 
@@ -325,6 +342,10 @@ fn owned() -> impl Strategy<Value = Option<KeyHashing>> {
     )
 }
 
+fn lifetime() -> impl Strategy<Value = Lifetime> {
+    prop_oneof![any::<u64>().prop_map(Lifetime::Ttl), any::<u64>().prop_map(Lifetime::Until)]
+}
+
 fn operations() -> impl Strategy<Value = Operation> {
     let condition = prop_oneof![
         Just(None),
@@ -333,10 +354,13 @@ fn operations() -> impl Strategy<Value = Operation> {
         bytes_up_to(20).prop_map(|value| Some(Condition::IfValue(value))),
     ];
     let change = prop_oneof![
-        (bytes_up_to(40), any::<u64>()).prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
+        (bytes_up_to(40), lifetime()).prop_map(|(value, lifetime)| Change::Put { value, lifetime }),
+        (bytes_up_to(20), bytes_up_to(40), lifetime())
+            .prop_map(|(counter, value, lifetime)| Change::Append { counter, value, lifetime }),
         Just(Change::Delete),
         any::<i64>().prop_map(|by| Change::Increment { by }),
-        any::<(i64, u64)>().prop_map(|(by, ttl_ms)| Change::IncrementKeepTtl { by, ttl_ms }),
+        (any::<i64>(), lifetime())
+            .prop_map(|(by, lifetime)| Change::IncrementKeepTtl { by, lifetime }),
         Just(Change::Check),
         (bytes_up_to(20), any::<u32>(), any::<u64>(), any::<bool>(), owned()).prop_map(
             |(end, limit, fence, whole, owned)| {
@@ -386,7 +410,7 @@ fn entries() -> impl Strategy<Value = TimestampedCommand> {
         1 => vec(any::<(u32, u64, u64, bool)>(), 0..4).prop_map(|all| Command::Settings(
             all.into_iter()
                 .map(|(keyspace, history_ms, revision, change_log_off)| {
-                    Settings { keyspace, history_ms, revision, change_log_off }
+                    Settings { keyspace, history_ms, revision, change_log_off, indexes: None }
                 })
                 .collect(),
         )),

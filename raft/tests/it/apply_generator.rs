@@ -9,8 +9,8 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::formats;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, Pin, RequestId,
-    Settings, TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, KeyHashing, Lifetime, NO_FENCE, Operation, Pin,
+    RequestId, Settings, TimestampedCommand, Write,
 };
 use proptest::prelude::*;
 
@@ -79,6 +79,7 @@ fn settings() -> impl Strategy<Value = Settings> {
         history_ms,
         revision,
         change_log_off: false,
+        indexes: None,
     })
 }
 
@@ -103,26 +104,38 @@ fn operations() -> impl Strategy<Value = Operation> {
         1 => (0..3u64).prop_map(|off| Some(Condition::IfVersion(off))),
         1 => value.clone().prop_map(|value| Some(Condition::IfValue(value))),
     ];
-    let ttl = || prop_oneof![Just(0u64), 1..5_000u64];
     let change = prop_oneof![
-        1 => ttl().prop_map(|ttl_ms| Change::Touch { ttl_ms }),
-        1 => (value.clone(), ttl()).prop_map(|(value, ttl_ms)| Change::PutKeepTtl { value, ttl_ms }),
-        1 => (-2..3i64, ttl())
-            .prop_map(|(by, ttl_ms)| Change::IncrementWithin { by, ttl_ms, min: -1, max: 2 }),
+        1 => lifetime().prop_map(|lifetime| Change::Touch { lifetime }),
+        1 => (value.clone(), lifetime())
+            .prop_map(|(value, lifetime)| Change::PutKeepTtl { value, lifetime }),
+        1 => (-2..3i64, lifetime())
+            .prop_map(|(by, lifetime)| Change::IncrementWithin { by, lifetime, min: -1, max: 2 }),
         2 => Just(Change::Get),
-        4 => (value, prop_oneof![2 => Just(0u64), 1 => 1..5_000u64, 1 => Just(u64::MAX)])
-            .prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
+        4 => (value, lifetime()).prop_map(|(value, lifetime)| Change::Put { value, lifetime }),
         1 => Just(Change::Delete),
         2 => (-2..3i64).prop_map(|by| Change::Increment { by }),
-        2 => (-2..3i64, prop_oneof![1 => Just(0u64), 3 => 1..5_000u64, 1 => Just(u64::MAX)])
-            .prop_map(|(by, ttl_ms)| Change::IncrementKeepTtl { by, ttl_ms }),
+        2 => (-2..3i64, lifetime())
+            .prop_map(|(by, lifetime)| Change::IncrementKeepTtl { by, lifetime }),
         1 => Just(Change::Check),
+        2 => (0..4u8, lifetime()).prop_map(|(counter, lifetime)| {
+            Change::Append { counter: vec![b'k', counter].into(), value: "m".into(), lifetime }
+        }),
     ];
     (0..4u8, condition, change).prop_map(|(key, condition, change)| Operation {
         key: Bytes::from(vec![b'k', key]),
-        condition,
+        condition: condition.filter(|_| !matches!(change, Change::Append { .. })),
         change,
     })
+}
+
+/// An absolute expiry is in milliseconds from a second ago, and is resolved on send.
+fn lifetime() -> impl Strategy<Value = Lifetime> {
+    prop_oneof![
+        4 => Just(Lifetime::FOREVER),
+        3 => (1..5_000u64).prop_map(Lifetime::Ttl),
+        1 => Just(Lifetime::Ttl(u64::MAX)),
+        2 => prop_oneof![Just(1_000u64), 0..5_000u64].prop_map(Lifetime::Until),
+    ]
 }
 
 /// Generates a delete-range over some keys. With a rule and a seed, some of them are out of range.
@@ -295,6 +308,16 @@ impl LogBuilder {
             if let Some(Condition::IfVersion(version)) = &mut operation.condition {
                 // The version that a leader without skew gives to an entry's first request.
                 *version += self.now_ms << 16;
+            }
+            if let Change::Put { lifetime, .. }
+            | Change::PutKeepTtl { lifetime, .. }
+            | Change::Touch { lifetime }
+            | Change::IncrementKeepTtl { lifetime, .. }
+            | Change::IncrementWithin { lifetime, .. }
+            | Change::Append { lifetime, .. } = &mut operation.change
+                && let Lifetime::Until(offset_ms) = *lifetime
+            {
+                *lifetime = Lifetime::new(0, self.now_ms - 1_000 + offset_ms);
             }
             if let Change::DeleteRange(range) = &mut operation.change
                 && range.fence != NO_FENCE

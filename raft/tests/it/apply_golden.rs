@@ -16,8 +16,8 @@ use coracle_raft::apply::{Membership, OperationResult, Outcome, Reply, apply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, Operation, PlannedState, RequestId,
-    SplitShard, TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, Lifetime, NO_FENCE, Operation, PlannedState,
+    RequestId, SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use coracle_storage::state::{RocksEngines, StateOptions};
@@ -274,7 +274,7 @@ impl History {
     fn put(&mut self) -> Operation {
         let value = Bytes::from(vec![b'0' + self.below(10) as u8; self.below(600) as usize]);
         let ttl_ms = [0, 0, 100_000][self.below(3) as usize];
-        operation(&self.key(), Change::Put { value, ttl_ms })
+        operation(&self.key(), Change::Put { value, lifetime: Lifetime::Ttl(ttl_ms) })
     }
 
     fn operation(&mut self) -> Operation {
@@ -284,10 +284,16 @@ impl History {
             1 => when(Condition::IfPresent, self.put()),
             2 => operation(&self.key(), Change::Delete),
             3 => operation(&self.key(), Change::Get),
-            4 => operation(&self.key(), Change::Touch { ttl_ms: 50_000 }),
+            4 => operation(&self.key(), Change::Touch { lifetime: Lifetime::Ttl(50_000) }),
             5 => operation(&self.key(), Change::Increment { by: 1 }),
-            6 => operation(&counter, Change::IncrementKeepTtl { by: -3, ttl_ms: 90_000 }),
-            _ => operation(&counter, Change::IncrementWithin { by: 4, ttl_ms: 0, min: -9, max: 9 }),
+            6 => operation(
+                &counter,
+                Change::IncrementKeepTtl { by: -3, lifetime: Lifetime::Ttl(90_000) },
+            ),
+            _ => operation(
+                &counter,
+                Change::IncrementWithin { by: 4, lifetime: Lifetime::FOREVER, min: -9, max: 9 },
+            ),
         }
     }
 

@@ -5,7 +5,7 @@ use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, Operation, RequestId, TimestampedCommand, Write,
+    Change, Command, Condition, Lifetime, Operation, RequestId, TimestampedCommand, Write,
 };
 
 use crate::apply_store::{Payload, Store};
@@ -81,7 +81,13 @@ pub(crate) fn put(key: &str, value: &str) -> Operation {
 }
 
 pub(crate) fn put_for(key: &str, value: &str, ttl_ms: u64) -> Operation {
-    operation(key, Change::Put { value: Bytes::copy_from_slice(value.as_bytes()), ttl_ms })
+    operation(
+        key,
+        Change::Put {
+            value: Bytes::copy_from_slice(value.as_bytes()),
+            lifetime: Lifetime::Ttl(ttl_ms),
+        },
+    )
 }
 
 pub(crate) fn increment(key: &str, by: i64) -> Operation {

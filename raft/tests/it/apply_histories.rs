@@ -74,6 +74,7 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
             Key::ResultAge { .. } => ages += 1,
             Key::Meta(_) | Key::Data { .. } | Key::Change { .. } => {}
             Key::Lock { .. } | Key::Transaction { .. } => unreachable!("there are no steps"),
+            Key::Indexes { .. } => unreachable!("see `index_model`"),
         }
     }
     assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, watermarks));

@@ -10,7 +10,7 @@ use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{CurrentValue, OperationResult, Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, Operation, Pin, Settings,
+    Change, Command, Condition, DeleteRange, Lifetime, NO_FENCE, Operation, Pin, Settings,
     TimestampedCommand, Write,
 };
 use coracle_storage::state::Key;
@@ -320,24 +320,27 @@ impl Model {
         let mut after = self.cells.clone();
         let mut results = Vec::new();
         for (index, Operation { key, change, .. }) in request.operations.iter().enumerate() {
-            let (before, cells) = (self.at(key, version), after.entry(key.clone()).or_default());
-            if matches!(change, Change::Check | Change::Get) {
-                results.push((None, before.filter(|_| matches!(change, Change::Get))));
-                continue;
-            }
-            let live = cells.last().filter(|cell| cell.is_live_at(version));
-            let (cell, counter) = match changed(change, live, version) {
-                Ok(changed) => changed,
-                Err(Refused::Invalid) => return Verdict::Invalid,
-                Err(Refused::LikeCondition) => {
+            let written = match change {
+                Change::Check | Change::Get => {
+                    let found = self.at(key, version).filter(|_| matches!(change, Change::Get));
+                    results.push((None, found));
+                    continue;
+                }
+                Change::Append { counter, value, lifetime } => {
+                    let put = Change::Put { value: value.clone(), lifetime: *lifetime };
+                    append(&mut after, (key, counter), &put, version)
+                }
+                _ => write(&mut after, key, change, version),
+            };
+            match written {
+                Ok(counter) => results.push((counter, None)),
+                Err((Refused::Invalid, _)) => return Verdict::Invalid,
+                Err((Refused::LikeCondition, key)) => {
                     let mut met = met;
-                    met[index] = Some(before);
+                    met[index] = Some(self.at(&key, version));
                     return Verdict::Failed(met);
                 }
-            };
-            results.push((counter, None));
-            cells.retain(|cell| cell.version < version);
-            cells.push(cell);
+            }
         }
         self.cells = after;
         Verdict::Applied(results)
@@ -355,6 +358,7 @@ impl Model {
                     expires_at: self
                         .at(&operation.key, evaluated.version)
                         .filter(|_| counter.is_some() && is_kept(evaluated.version))
+                        .filter(|_| !matches!(operation.change, Change::Append { .. }))
                         .map_or(0, |cell| cell.shown(false).expires_at),
                 });
                 Outcome::Applied { version: evaluated.version, results: results.collect() }
@@ -393,6 +397,38 @@ impl Model {
     }
 }
 
+/// Applies a change to a key. Returns the sum of an increment, or the refusal with its key.
+fn write(
+    all: &mut BTreeMap<Bytes, Vec<Cell>>,
+    key: &Bytes,
+    change: &Change,
+    version: u64,
+) -> Result<Option<i64>, (Refused, Bytes)> {
+    let cells = all.entry(key.clone()).or_default();
+    let live = cells.last().filter(|cell| cell.is_live_at(version));
+    let (cell, counter) = changed(change, live, version).map_err(|why| (why, key.clone()))?;
+    cells.retain(|cell| cell.version < version);
+    cells.push(cell);
+    Ok(counter)
+}
+
+/// Like [`write`], for an append.
+fn append(
+    all: &mut BTreeMap<Bytes, Vec<Cell>>,
+    (prefix, counter): (&Bytes, &Bytes),
+    put: &Change,
+    version: u64,
+) -> Result<Option<i64>, (Refused, Bytes)> {
+    let increment = Change::IncrementKeepTtl { by: 1, lifetime: Lifetime::FOREVER };
+    let number = write(all, counter, &increment, version)?.expect("an increment has a sum");
+    let key = Bytes::from([&prefix[..], format!("{number:020}").as_bytes()].concat());
+    let newest = all.get(&key).and_then(|cells| cells.last());
+    if number < 1 || newest.is_some_and(|cell| cell.is_live_at(version)) {
+        return Err((Refused::LikeCondition, key));
+    }
+    write(all, &key, put, version).map(|_| Some(number))
+}
+
 /// Returns the cell that a change writes over the `live` one, and the sum of an increment.
 fn changed(
     change: &Change,
@@ -400,25 +436,30 @@ fn changed(
     version: u64,
 ) -> Result<(Cell, Option<i64>), Refused> {
     let last_ms = (1 << 48) - 1;
-    let fresh =
-        |ttl_ms: u64| (ttl_ms != 0).then(|| (version >> 16).saturating_add(ttl_ms).min(last_ms));
-    let kept = |ttl_ms: u64| live.map_or(fresh(ttl_ms), |cell| cell.expires_ms);
+    let fresh = |lifetime: Lifetime| match lifetime {
+        Lifetime::Ttl(0) => None,
+        Lifetime::Ttl(ttl_ms) => Some((version >> 16).saturating_add(ttl_ms).min(last_ms)),
+        Lifetime::Until(expires_at) => Some(expires_at >> 16),
+    };
+    let kept = |lifetime| live.map_or(fresh(lifetime), |cell| cell.expires_ms);
     let before = live.and_then(|cell| cell.value.clone());
     let cell = |value: Option<Bytes>, expires_ms| Cell { version, value, expires_ms };
     let (by, expires_ms, bounds) = match change {
-        Change::Put { value, ttl_ms } => {
-            return Ok((cell(Some(value.clone()), fresh(*ttl_ms)), None));
+        Change::Put { value, lifetime } => {
+            return Ok((cell(Some(value.clone()), fresh(*lifetime)), None));
         }
-        Change::PutKeepTtl { value, ttl_ms } => {
-            return Ok((cell(Some(value.clone()), kept(*ttl_ms)), None));
+        Change::PutKeepTtl { value, lifetime } => {
+            return Ok((cell(Some(value.clone()), kept(*lifetime)), None));
         }
         Change::Touch { .. } if live.is_none() => return Err(Refused::LikeCondition),
-        Change::Touch { ttl_ms } => return Ok((cell(before, fresh(*ttl_ms)), None)),
+        Change::Touch { lifetime } => return Ok((cell(before, fresh(*lifetime)), None)),
         Change::Delete => return Ok((cell(None, None), None)),
         Change::Increment { by } => (*by, None, i64::MIN..=i64::MAX),
-        Change::IncrementKeepTtl { by, ttl_ms } => (*by, kept(*ttl_ms), i64::MIN..=i64::MAX),
-        Change::IncrementWithin { by, ttl_ms, min, max } => (*by, kept(*ttl_ms), *min..=*max),
-        Change::Check | Change::Get | Change::DeleteRange(_) => unreachable!("see the caller"),
+        Change::IncrementKeepTtl { by, lifetime } => (*by, kept(*lifetime), i64::MIN..=i64::MAX),
+        Change::IncrementWithin { by, lifetime, min, max } => (*by, kept(*lifetime), *min..=*max),
+        Change::Check | Change::Get | Change::DeleteRange(_) | Change::Append { .. } => {
+            unreachable!("see the caller")
+        }
         Change::CheckRange(_) | Change::Note(_) => unreachable!("the generator creates neither"),
     };
     let text = before.map_or("0".to_owned(), |value| {

@@ -306,8 +306,13 @@ fn merge_combines_both_states() {
     let theirs = right.write(upper(id));
     right.write(upper(right.id(2, 1)));
     for group in [&mut left, &mut right] {
-        let short =
-            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        let short = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 0,
+            revision: 1,
+            change_log_off: false,
+            indexes: None,
+        };
         group.entry(Command::Settings(vec![short]));
     }
     // The retention is five seconds, so `low` is below the right group's GC threshold.
@@ -438,6 +443,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::Import(_) => 14,
         Command::EndImports => 15,
         Command::Steps(_) => 16,
+        Command::IndexStep(_) => 17,
     }
 }
 
@@ -468,10 +474,19 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
             history_ms: 1,
             revision: 99,
             change_log_off: false,
+            indexes: None,
         }]),
         Command::Pin(Pin { keyspace: KEYSPACE, version: now_ms << 16, until_ms: now_ms + 100_000 }),
         Command::Split(SplitShard { planned: PLANNED, at: AT + 1, ..plan() }),
         Command::Absorb(plan_to_absorb(group)),
+        Command::IndexStep(coracle_raft::command::IndexStep {
+            keyspace: KEYSPACE,
+            index: 1,
+            clears: true,
+            start: Bytes::new(),
+            end: Bytes::new(),
+            limit: 1,
+        }),
         Command::StartLog,
         Command::Holds { read_at: 1, holds: Vec::new() },
         Command::BeginImports,
@@ -495,7 +510,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
     for (merge, epoch) in [(7, epoch - 1), (7, epoch + 1), (8, epoch)] {
         all.push(Command::Thaw(EndMerge { merge, epoch }));
     }
-    assert_eq!(all.iter().map(kind_of).collect::<BTreeSet<_>>(), (0..=16).collect());
+    assert_eq!(all.iter().map(kind_of).collect::<BTreeSet<_>>(), (0..=17).collect());
     all
 }
 
@@ -590,8 +605,13 @@ fn imports_go_on_across_a_merge_and_a_split() {
     let outcome = |group: &mut TestGroup, command| group.entry(command).remove(0).outcome;
     let (mut left, mut right) = neighbours();
     for (group, arc, position) in [(&mut left, (0, AT), 10), (&mut right, (AT, 0), 20)] {
-        let settings =
-            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        let settings = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 0,
+            revision: 1,
+            change_log_off: false,
+            indexes: None,
+        };
         group.entry(Command::Settings(vec![settings]));
         group.entry(Command::BeginImports);
         assert!(matches!(outcome(group, import(arc, position)), Outcome::Applied { .. }));

@@ -24,7 +24,8 @@ fn tick(group: &mut TestGroup) {
 }
 
 fn set(group: &mut TestGroup, history_ms: u64, revision: u64) {
-    let settings = Settings { keyspace: KEYSPACE, history_ms, revision, change_log_off: false };
+    let settings =
+        Settings { keyspace: KEYSPACE, history_ms, revision, change_log_off: false, indexes: None };
     assert!(group.entry(Command::Settings(vec![settings])).is_empty());
 }
 
@@ -168,8 +169,13 @@ fn pins_are_bounded_and_freed_on_expiry() {
 #[test]
 fn keyspaces_are_bounded() {
     let mut group = group();
-    let settings =
-        |keyspace| Settings { keyspace, history_ms: 9_000, revision: 1, change_log_off: false };
+    let settings = |keyspace| Settings {
+        keyspace,
+        history_ms: 9_000,
+        revision: 1,
+        change_log_off: false,
+        indexes: None,
+    };
     group.entry(Command::Settings((0..KEYSPACES_MAX as u32 + 1).map(settings).collect()));
     let history = group.store.state().history;
     let last = KEYSPACES_MAX as u32;

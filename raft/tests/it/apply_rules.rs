@@ -5,7 +5,7 @@ use bytes::Bytes;
 use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{ApplyError, CURRENT_BYTES_MAX, CurrentValue, OperationResult, Outcome};
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Command, Condition, RequestId, TimestampedCommand};
+use coracle_raft::command::{Change, Command, Condition, Lifetime, RequestId, TimestampedCommand};
 
 use crate::apply_harness::{
     TestGroup, applied_version, counter, increment, operation, put, put_for, request, when,
@@ -257,7 +257,7 @@ fn an_expired_key_is_absent_from_its_moment_for_reads_conditions_and_counters() 
 fn a_counter_keeps_its_first_expiry_and_then_starts_again() {
     let mut group = group();
     let start = group.now_ms;
-    let add = || operation("n", Change::IncrementKeepTtl { by: 1, ttl_ms: 100 });
+    let add = || operation("n", Change::IncrementKeepTtl { by: 1, lifetime: Lifetime::Ttl(100) });
     let expires_at = |group: &TestGroup, ms: u64| {
         let end = (start + ms) << 16;
         group.read_at("n", end - 1).is_some() && group.read_at("n", end).is_none()

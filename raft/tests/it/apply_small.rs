@@ -4,10 +4,12 @@
 use bytes::Bytes;
 use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{CurrentValue, Outcome, Reply};
-use coracle_raft::command::{Cause, Change, Command, Condition, Operation, TimestampedCommand};
+use coracle_raft::command::{
+    Cause, Change, Command, Condition, Lifetime, Operation, TimestampedCommand,
+};
 
 use crate::apply_harness::{
-    START_MS, TestGroup, applied_version, counter, operation, put, put_for, request, when,
+    KEYSPACE, START_MS, TestGroup, applied_version, counter, operation, put, put_for, request, when,
 };
 use crate::transaction_world::World;
 
@@ -16,15 +18,15 @@ fn write(group: &mut TestGroup, operations: Vec<Operation>) -> Reply {
 }
 
 fn touch(key: &str, ttl_ms: u64) -> Operation {
-    operation(key, Change::Touch { ttl_ms })
+    operation(key, Change::Touch { lifetime: Lifetime::Ttl(ttl_ms) })
 }
 
 fn put_keeping(key: &str, value: &'static str, ttl_ms: u64) -> Operation {
-    operation(key, Change::PutKeepTtl { value: value.into(), ttl_ms })
+    operation(key, Change::PutKeepTtl { value: value.into(), lifetime: Lifetime::Ttl(ttl_ms) })
 }
 
 fn add(key: &str, by: i64) -> Operation {
-    operation(key, Change::IncrementWithin { by, ttl_ms: 100, min: 0, max: 5 })
+    operation(key, Change::IncrementWithin { by, lifetime: Lifetime::Ttl(100), min: 0, max: 5 })
 }
 
 /// Returns whether the write was applied, and the key's state in an operation's result.
@@ -96,6 +98,22 @@ fn touch_changes_only_the_expiry_and_a_keeping_put_only_the_value() {
     for late in [touch("a", 0), when(Condition::IfPresent, put("a", "3"))] {
         assert_eq!(found(&write(&mut group, vec![late]), 0), (false, None));
     }
+}
+
+#[test]
+fn an_absolute_expiry_that_has_passed_deletes_its_key() {
+    let until = |value: &'static str, ms| {
+        let lifetime = Lifetime::new(0, START_MS + ms);
+        operation("a", Change::Put { value: value.into(), lifetime })
+    };
+    let mut group = TestGroup::new(Bounds::DEFAULT);
+    group.now_ms += 10;
+    write(&mut group, vec![until("1", 11)]);
+    assert!(expires_after(&group, "a", 11));
+    let version = applied_version(&write(&mut group, vec![until("2", 10)]));
+    let stored = group.store.overlay().get_at(KEYSPACE, b"a", version).expect("a healthy disk");
+    assert!(stored.is_some_and(|stored| stored.version == version && stored.tombstone));
+    assert_eq!(counter(&write(&mut group, vec![until("4", 9), add("a", 1)])), Some(1));
 }
 
 #[test]

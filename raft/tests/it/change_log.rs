@@ -73,6 +73,7 @@ fn a_keyspace_whose_log_is_off_gets_no_records() {
             history_ms: 60_000,
             revision,
             change_log_off,
+            indexes: None,
         }])
     };
     let kind = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command }.encode()[1];
@@ -228,7 +229,13 @@ async fn split_and_merge_keep_each_change_once() {
 }
 
 async fn switch_log(ring: &Ring, shard: ShardId, revision: u64, change_log_off: bool) {
-    let settings = Settings { keyspace: KEYSPACE, history_ms: 600_000, revision, change_log_off };
+    let settings = Settings {
+        keyspace: KEYSPACE,
+        history_ms: 600_000,
+        revision,
+        change_log_off,
+        indexes: None,
+    };
     ring.leading(shard).await.update_settings(vec![settings]).await.expect("the replica leads");
 }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions};
@@ -396,7 +396,10 @@ impl TestCluster {
         let operation = Operation {
             key: Bytes::copy_from_slice(key.as_bytes()),
             condition: None,
-            change: Change::Put { value: Bytes::copy_from_slice(value.as_bytes()), ttl_ms: 0 },
+            change: Change::Put {
+                value: Bytes::copy_from_slice(value.as_bytes()),
+                lifetime: Lifetime::FOREVER,
+            },
         };
         Write {
             id: RequestId {

@@ -22,12 +22,18 @@ const KEYSPACE: u32 = 1;
 impl TestCluster {
     /// Proposes the settings at the current leader until it succeeds.
     async fn adopt(&self, history_ms: u64, revision: u64) {
-        let settings = Settings { keyspace: KEYSPACE, history_ms, revision, change_log_off: false };
+        let settings = Settings {
+            keyspace: KEYSPACE,
+            history_ms,
+            revision,
+            change_log_off: false,
+            indexes: None,
+        };
         let until = Instant::now() + Duration::from_secs(20);
         loop {
             assert!(Instant::now() < until, "the settings were not adopted");
             if let Some((_, group)) = self.leader()
-                && group.update_settings(vec![settings]).await.is_ok()
+                && group.update_settings(vec![settings.clone()]).await.is_ok()
             {
                 return;
             }
@@ -134,6 +140,7 @@ async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
         history_ms: 0,
         revision: REVISION_DELETED,
         change_log_off: false,
+        indexes: None,
     };
     leader.update_settings(vec![deleted]).await.expect("the replica leads");
     let written = leader.write(write, Instant::now() + Duration::from_secs(20)).await;
@@ -150,6 +157,7 @@ async fn only_a_stepwise_delete_range_is_proposed_for_a_deleted_keyspace() {
         history_ms: 0,
         revision: REVISION_DELETED,
         change_log_off: false,
+        indexes: None,
     };
     leader.update_settings(vec![deleted]).await.expect("the replica leads");
     for (atomic, refusal) in [(true, Some(GroupError::TooStale)), (false, None)] {

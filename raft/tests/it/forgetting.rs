@@ -4,16 +4,18 @@
 #![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::index::hidden_keyspace;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
@@ -33,6 +35,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::SHARD;
+use crate::indexes::{definition, settings, step_to_the_end};
 use crate::learners::{soon, until};
 
 const FORGET_AFTER: Duration = Duration::from_secs(2);
@@ -219,10 +222,10 @@ impl Cluster {
         self.world.clock_ahead_ms.fetch_add(PAST_HISTORY_MS, Ordering::SeqCst);
     }
 
-    async fn change_record_count(&self, node: u64) -> usize {
-        let count = |state: &ReadView| {
+    async fn record_count(&self, node: u64, range: Range<Vec<u8>>) -> usize {
+        let count = move |state: &ReadView| {
             let view = state.reader.view();
-            let mut cursor = view.seek(Kind::Change.range(), false).expect("readable");
+            let mut cursor = view.seek(range, false).expect("readable");
             std::iter::from_fn(|| cursor.next().expect("readable")).count()
         };
         self.group(node).read_local(0, soon(), count).await.expect("it runs")
@@ -248,7 +251,7 @@ fn value(seed: u64) -> Bytes {
 }
 
 fn put(seed: u64, ttl_ms: u64) -> Change {
-    Change::Put { value: value(seed), ttl_ms }
+    Change::Put { value: value(seed), lifetime: Lifetime::Ttl(ttl_ms) }
 }
 
 /// Returns the discarded values found in the files below `path`; `None` if a file vanished, since
@@ -341,15 +344,45 @@ async fn idle_node_forgets_its_change_records() {
     cluster.discard().await;
     // This moves them to the bottom level, which no automatic compaction rewrites.
     cluster.host(1).reclaim(cluster.group(1)).await.expect("a healthy group");
-    assert_eq!(cluster.change_record_count(1).await, 6, "they are still in the history");
+    assert_eq!(
+        cluster.record_count(1, Kind::Change.range()).await,
+        6,
+        "they are still in the history"
+    );
     cluster.pass_history();
     cluster.start_forgetting(1);
     let deadline = Instant::now() + Duration::from_secs(30);
-    while cluster.change_record_count(1).await > 0 {
+    while cluster.record_count(1, Kind::Change.range()).await > 0 {
         assert!(Instant::now() < deadline, "the change records stay");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.expect_live_values(1).await;
+    cluster.stop_all().await;
+}
+
+/// Index entries hold keys and parts of values.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_node_forgets_the_entries_of_discarded_keys_and_dropped_indexes() {
+    let mut cluster = Cluster::of(1).await;
+    let (leader, by_key) = (cluster.leader().await, |id| definition(id, &["key[0]"]));
+    let both = settings(1, &[by_key(1), by_key(2)]);
+    leader.update_settings(vec![both]).await.expect("the replica leads");
+    step_to_the_end(&leader).await;
+    cluster.fill().await;
+    let entries = || key::data_range(hidden_keyspace(KEYSPACE), b"", None);
+    assert_eq!(cluster.record_count(1, entries()).await, 8);
+    cluster.discard().await;
+    leader.update_settings(vec![settings(2, &[by_key(1)])]).await.expect("the replica leads");
+    step_to_the_end(&leader).await;
+    drop(leader);
+    cluster.pass_history();
+    cluster.start_forgetting(1);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cluster.record_count(1, entries()).await > 2 {
+        assert!(Instant::now() < deadline, "the entries stay");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(cluster.record_count(1, entries()).await, 2, "those of the live keys");
     cluster.stop_all().await;
 }
 

@@ -16,8 +16,8 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Hold, Import, ImportKind,
-    ImportRecord, Operation, PlannedState, RequestId, Settings, SplitShard, TimestampedCommand,
-    Write,
+    ImportRecord, Lifetime, Operation, PlannedState, RequestId, Settings, SplitShard,
+    TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use coracle_storage::state::{
@@ -271,8 +271,13 @@ fn group(arc: (u64, u64)) -> TestGroup {
         epoch: 1,
     }));
     for revision in [1, 2] {
-        let settings =
-            Settings { keyspace: KEYSPACE, history_ms: 60_000, revision, change_log_off: false };
+        let settings = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 60_000,
+            revision,
+            change_log_off: false,
+            indexes: None,
+        };
         group.entry(Command::Settings(vec![settings]));
     }
     group
@@ -394,7 +399,13 @@ fn restore(revision: u64, version: u64, records: Vec<ImportRecord>) -> Import {
 
 fn settings(revision: u64) -> Command {
     let (keyspace, history_ms) = (KEYSPACE, HISTORY_S * 1_000);
-    Command::Settings(vec![Settings { keyspace, history_ms, revision, change_log_off: false }])
+    Command::Settings(vec![Settings {
+        keyspace,
+        history_ms,
+        revision,
+        change_log_off: false,
+        indexes: None,
+    }])
 }
 
 struct Shard {
@@ -611,7 +622,8 @@ impl Target {
     fn write(&mut self, sequence: u64, key: &'static str, value: Option<Bytes>) {
         let created_ms = START_MS + self.now_s * 1_000;
         let id = RequestId { client: 1, sequence, created_ms, lowest_unanswered: 0 };
-        let change = value.map_or(Change::Delete, |value| Change::Put { value, ttl_ms: 0 });
+        let change = value
+            .map_or(Change::Delete, |value| Change::Put { value, lifetime: Lifetime::FOREVER });
         let operations = vec![Operation { key: key.into(), condition: None, change }];
         let position = position_of(key.as_bytes());
         let write = Write { id, keyspace: KEYSPACE, position, epoch: 0, operations };
@@ -767,8 +779,13 @@ fn a_restores_import_needs_the_revision_and_a_version_above_the_threshold() {
 #[tokio::test(start_paused = true)]
 async fn reading_back_counts_the_records_that_differ() {
     let harness = Harness::start().await;
-    let settings =
-        Settings { keyspace: KEYSPACE, history_ms: 60_000, revision: 9, change_log_off: false };
+    let settings = Settings {
+        keyspace: KEYSPACE,
+        history_ms: 60_000,
+        revision: 9,
+        change_log_off: false,
+        indexes: None,
+    };
     harness.leader.update_settings(vec![settings]).await.expect("a healthy group");
     let records = vec![record("a", 0), ImportRecord { put: None, ..record("b", 0) }];
     let part = restore(9, harness.leader.clock() + 1, records);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::shard_map::META_SHARD;
-use coracle_raft::command::Change;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{Change, Lifetime};
 use coracle_raft::host::{Host, ReplicaCondition};
 use coracle_raft::types::NodeId;
 use coracle_storage::ReplicaId;
@@ -41,7 +41,8 @@ async fn with_value() -> (FaultyFs, Arc<Host>) {
     let host = boot(&disk, &[]).await;
     create(&host, DATA, DESCRIPTOR).await;
     let mut put = put_request(1);
-    put.operations[0].change = Change::Put { value: Bytes::from_static(VALUE), ttl_ms: 0 };
+    put.operations[0].change =
+        Change::Put { value: Bytes::from_static(VALUE), lifetime: Lifetime::FOREVER };
     host.group(SHARD).expect("a replica").write(put, soon()).await.expect("a sole voter");
     assert!(has_value(&disk) && host.remaining_data().is_some());
     (disk, host)

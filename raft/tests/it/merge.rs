@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_raft::apply::{GroupState, Outcome};
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Settings, Write};
+use coracle_raft::command::{Change, Lifetime, Settings, Write};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_raft::host::{Rebuild, ReplicaCondition};
@@ -46,8 +46,13 @@ impl Ring {
     /// tombstones and the versions below them.
     async fn compact_history(&self, shard: ShardId) {
         let group = self.leading(shard).await;
-        let short =
-            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        let short = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 0,
+            revision: 1,
+            change_log_off: false,
+            indexes: None,
+        };
         group.update_settings(vec![short]).await.expect("the replica leads");
         let now = group.fix_version(None).await.expect("the replica leads").version;
         let until = Instant::now() + Duration::from_secs(30);
@@ -96,7 +101,7 @@ impl Ring {
         // As clients do, these writes name the merged epoch.
         let epoch = self.leading(SHARD).await.descriptor().expect("it has merged").epoch;
         for n in 20..30 {
-            let put = Change::Put { value: format!("v{n}").into(), ttl_ms: 0 };
+            let put = Change::Put { value: format!("v{n}").into(), lifetime: Lifetime::FOREVER };
             let request = Write { epoch, ..self.request(&format!("k{n}"), put) };
             let (_, reply) = self.write(&request).await;
             assert!(matches!(reply.outcome, Outcome::Applied { .. }), "{reply:?}");

@@ -28,7 +28,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::group::Group;
 use coracle_raft::lease::Timing;
 use coracle_raft::raft_status::RaftRole;
@@ -44,7 +44,7 @@ use crate::learners::{FOURTH, soon, until};
 /// Builds a write with the given id.
 fn request(client: u64, sequence: u64) -> Write {
     let value = Bytes::from(sequence.to_string());
-    let change = Change::Put { value, ttl_ms: 0 };
+    let change = Change::Put { value, lifetime: Lifetime::FOREVER };
     Write {
         id: RequestId {
             client,

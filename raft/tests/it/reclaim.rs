@@ -13,7 +13,7 @@ use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Settings, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Settings, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
@@ -116,7 +116,12 @@ impl Harness {
                 let value: Bytes = (0..VALUE_BYTES).map(byte).collect::<Vec<u8>>().into();
                 let expires = round + 1 == ROUNDS && number % 3 == 1;
                 let ttl_ms = if expires { 1_000 } else { 0 };
-                self.write(keyspace, number, Change::Put { value, ttl_ms }).await;
+                self.write(
+                    keyspace,
+                    number,
+                    Change::Put { value, lifetime: Lifetime::Ttl(ttl_ms) },
+                )
+                .await;
             }
         }
         for number in (0..KEYS).filter(|number| number % 3 == 2) {
@@ -152,8 +157,13 @@ impl Harness {
 async fn reclaim_drops_unreadable_versions() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut harness = start(dir.path()).await;
-    let settings =
-        Settings { keyspace: 2, history_ms: 3_600_000, revision: 1, change_log_off: false };
+    let settings = Settings {
+        keyspace: 2,
+        history_ms: 3_600_000,
+        revision: 1,
+        change_log_off: false,
+        indexes: None,
+    };
     harness.group.update_settings(vec![settings]).await.expect("a healthy group");
     harness.fill(1).await;
     harness.fill(2).await;

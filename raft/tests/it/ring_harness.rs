@@ -12,7 +12,7 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::entity_rules::EntityRules;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, Split, SplitPlan};
 use coracle_raft::state_machine::ReadView;
@@ -131,7 +131,7 @@ impl Ring {
 
     pub(crate) async fn put(&self, key: &str, value: &str) -> (ShardId, Reply) {
         let value = Bytes::copy_from_slice(value.as_bytes());
-        let request = self.request(key, Change::Put { value, ttl_ms: 0 });
+        let request = self.request(key, Change::Put { value, lifetime: Lifetime::FOREVER });
         let (shard, reply) = self.write(&request).await;
         assert!(matches!(reply.outcome, Outcome::Applied { .. }), "{reply:?}");
         (shard, reply)

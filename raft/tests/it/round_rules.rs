@@ -3,16 +3,16 @@
 
 use coracle_raft::apply::Outcome;
 use coracle_raft::command::{
-    Action, Cause, Change, Condition, MEMBERS_MAX, Operation, Step, StepOutcome,
+    Action, Cause, Change, Condition, Lifetime, MEMBERS_MAX, Operation, Step, StepOutcome,
 };
 use coracle_storage::state::key;
 
-use crate::apply_harness::{KEYSPACE, operation, put, put_for, when};
+use crate::apply_harness::{KEYSPACE, START_MS, operation, put, put_for, when};
 use crate::transaction_rules::{batch_with, check, two_shards};
 use crate::transaction_world::{Round, World, entity, range_check};
 
 fn add(by: i64, ttl_ms: u64) -> Operation {
-    operation("1/0", Change::IncrementKeepTtl { by, ttl_ms })
+    operation("1/0", Change::IncrementKeepTtl { by, lifetime: Lifetime::Ttl(ttl_ms) })
 }
 
 /// Prepares a round in which each member has one of these operations on entity 1.
@@ -39,9 +39,18 @@ fn commit(world: &mut World, round: &Round) -> Vec<String> {
 
 #[test]
 fn members_share_a_round_unless_one_outdates_another() {
-    let take = |by| operation("1/0", Change::IncrementWithin { by, ttl_ms: 0, min: 0, max: 9 });
+    let take = |by| {
+        operation(
+            "1/0",
+            Change::IncrementWithin { by, lifetime: Lifetime::FOREVER, min: 0, max: 9 },
+        )
+    };
     let claim = |key| when(Condition::IfAbsent, put(key, "1"));
     let clear = operation("1/0", Change::Increment { by: 1 });
+    let add_until = |ms| {
+        let lifetime = Lifetime::new(0, START_MS + ms);
+        operation("1/0", Change::IncrementKeepTtl { by: 1, lifetime })
+    };
     let (plain, expiring) = (Some(put("1/0", "3")), Some(put_for("1/0", "3", 9_000)));
     for (before, operations, expected) in [
         (&None, vec![add(1, 0), add(2, 0), clear.clone()], ["1", "3", "4"]),
@@ -54,6 +63,8 @@ fn members_share_a_round_unless_one_outdates_another() {
             ["-9223372036854775808", "next", "-1"],
         ),
         (&None, vec![range_check(1, 0, 1), add(1, 0), range_check(1, 0, 1)], ["done", "1", "next"]),
+        (&None, vec![add_until(500), add_until(900), add(1, 0)], ["1", "next", "next"]),
+        (&expiring, vec![add_until(500); 3], ["4", "5", "6"]),
         (&plain, vec![take(-2), take(-2), take(-1)], ["1", "next", "0"]),
         (&plain, vec![when(Condition::IfPresent, add(1, 0)); 3], ["4", "5", "6"]),
         (&expiring, vec![add(1, 500), add(1, 0), clear.clone()], ["4", "5", "next"]),

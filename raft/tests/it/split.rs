@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{CHILD_START, Outcome};
-use coracle_raft::command::Change;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{Change, Lifetime};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::ReplicaCondition;
@@ -451,7 +451,7 @@ async fn child_starts_with_a_purged_log() {
     })
     .await;
     let value = Bytes::from_static(b"x");
-    let request = ring.request("k0", Change::Put { value, ttl_ms: 0 });
+    let request = ring.request("k0", Change::Put { value, lifetime: Lifetime::FOREVER });
     ring.write(&request).await;
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::state_machine::ReadView;
@@ -67,8 +67,11 @@ fn key(n: u32) -> String {
 
 async fn put(group: &Group, n: u32) {
     let value = Bytes::from(format!("{n:0>200}"));
-    let operation =
-        Operation { key: key(n).into(), condition: None, change: Change::Put { value, ttl_ms: 0 } };
+    let operation = Operation {
+        key: key(n).into(),
+        condition: None,
+        change: Change::Put { value, lifetime: Lifetime::FOREVER },
+    };
     let sequence = u64::from(n) + 1;
     let request = Write {
         id: RequestId { client: 7, sequence, created_ms: WallClock.now_ms(), lowest_unanswered: 1 },

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use coracle_raft::command::{
-    Action, Cause, Change, Condition, Operation, Refusal, Step, Vote, Write,
+    Action, Cause, Change, Condition, Lifetime, Operation, Refusal, Step, Vote, Write,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -50,10 +50,15 @@ impl Run {
             8 => {
                 let max =
                     self.world.newest(&key.clone().into()).and_then(|it| it.1.0).unwrap_or(0) + 2;
-                operation(&key, Change::IncrementWithin { by: 1, ttl_ms, min: 0, max })
+                operation(
+                    &key,
+                    Change::IncrementWithin { by: 1, lifetime: Lifetime::Ttl(ttl_ms), min: 0, max },
+                )
             }
             0 => operation(&key, Change::Delete),
-            1 => operation(&key, Change::IncrementKeepTtl { by: 1, ttl_ms }),
+            1 => {
+                operation(&key, Change::IncrementKeepTtl { by: 1, lifetime: Lifetime::Ttl(ttl_ms) })
+            }
             2 | 3 => operation(&key, Change::Check),
             _ => put_for(&key, &self.world.unique().to_string(), ttl_ms),
         };

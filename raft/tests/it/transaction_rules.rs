@@ -5,8 +5,8 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::Outcome;
 use coracle_raft::command::{
-    Action, Cause, Change, Command, Condition, DeleteRange, KeyHashing, Operation, Refusal, Step,
-    StepOutcome, TimestampedCommand, Vote, Write,
+    Action, Cause, Change, Command, Condition, DeleteRange, KeyHashing, Lifetime, Operation,
+    Refusal, Step, StepOutcome, TimestampedCommand, Vote, Write,
 };
 use coracle_raft::locks::{LOCKS_MAX, PROVISIONAL_BYTES_MAX};
 use coracle_storage::state::{MetaName, key};
@@ -116,8 +116,10 @@ fn a_failure_is_the_result_of_its_id() {
 #[test]
 fn a_late_prepare_is_never_resolved() {
     let mut world = two_shards();
-    let batch =
-        batch_with(&mut world, operation("1/0", Change::IncrementKeepTtl { by: 1, ttl_ms: 0 }));
+    let batch = batch_with(
+        &mut world,
+        operation("1/0", Change::IncrementKeepTtl { by: 1, lifetime: Lifetime::FOREVER }),
+    );
     world.run(&batch).expect("no conflict");
     let record = world.records().remove(0);
     let resolve = record.resolves().next().expect("one participant");
@@ -154,7 +156,7 @@ fn locks_and_records_follow_splits_and_merges() {
 }
 
 fn count(key: &str) -> Operation {
-    operation(key, Change::IncrementKeepTtl { by: 1, ttl_ms: 0 })
+    operation(key, Change::IncrementKeepTtl { by: 1, lifetime: Lifetime::FOREVER })
 }
 
 #[test]
@@ -324,7 +326,10 @@ fn golden_bytes_of_a_step_its_lock_and_its_record() {
 fn provisional_writes_are_limited() {
     let mut world = World::new();
     let value = Bytes::from(vec![b'1'; PROVISIONAL_BYTES_MAX]);
-    let large = batch_with(&mut world, operation("1/0", Change::Put { value, ttl_ms: 0 }));
+    let large = batch_with(
+        &mut world,
+        operation("1/0", Change::Put { value, lifetime: Lifetime::FOREVER }),
+    );
     assert_eq!(cause(world.prepare(&large, 1)), Some(Cause::Overloaded));
     world.check();
 }

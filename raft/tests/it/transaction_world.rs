@@ -12,7 +12,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, Action, AnnounceMerge, Change, Command, Condition, Decision, DeleteRange,
-    EndMerge, Entity, FreezeShard, Member, NO_FENCE, Operation, PlannedState, RangeCheck,
+    EndMerge, Entity, FreezeShard, Lifetime, Member, NO_FENCE, Operation, PlannedState, RangeCheck,
     RequestId, SplitShard, Step, StepOutcome, TimestampedCommand, TransactionRecord, Vote, Write,
 };
 use coracle_raft::locks::Lock;
@@ -133,15 +133,15 @@ impl Shard {
         self.store.write(&mut self.state, overlay);
     }
 
-    fn descriptor(&self) -> Descriptor {
+    pub(crate) fn descriptor(&self) -> Descriptor {
         self.state.descriptor.clone().expect("a described shard")
     }
 
-    fn owns(&self, position: u64) -> bool {
+    pub(crate) fn owns(&self, position: u64) -> bool {
         self.descriptor().owns(KEYSPACE, position)
     }
 
-    fn planned(&self) -> PlannedState {
+    pub(crate) fn planned(&self) -> PlannedState {
         PlannedState { epoch: self.descriptor().epoch, membership: Position::default() }
     }
 
@@ -508,7 +508,10 @@ impl World {
         for key in &keys {
             assert!(self.newest(key).is_none_or(|(version, _)| version < at), "versions fall");
         }
-        let expiry = |ttl_ms: u64| if ttl_ms == 0 { 0 } else { ((at >> 16) + ttl_ms) << 16 };
+        let expiry = |lifetime: Lifetime| match lifetime {
+            Lifetime::Ttl(ttl_ms @ 1..) => ((at >> 16) + ttl_ms) << 16,
+            Lifetime::Ttl(number) | Lifetime::Until(number) => number,
+        };
         let (mut writes, mut counters) = (Vec::new(), Vec::new());
         for (index, Operation { key, condition, change }) in (0u32..).zip(&part.operations) {
             if let Some(condition) = condition {
@@ -522,25 +525,26 @@ impl World {
                 assert!(holds, "{condition:?} is false for {key:?} at the commit version");
             }
             match change {
-                Change::Put { value, ttl_ms } => {
-                    writes.push((key, (Some(number(value)), expiry(*ttl_ms))));
+                Change::Put { value, lifetime } => {
+                    writes.push((key, (Some(number(value)), expiry(*lifetime))));
                 }
                 Change::Delete => writes.push((key, (None, 0))),
                 Change::Check => {}
                 Change::Touch { .. }
                 | Change::PutKeepTtl { .. }
+                | Change::Append { .. }
                 | Change::Get
                 | Change::Note(_) => {
-                    unreachable!("`apply_small` tests these")
+                    unreachable!("`apply_small` and `appends` test these")
                 }
                 Change::Increment { by } => {
                     let sum = self.read(key, at).map_or(0, |it| it.1) + by;
                     counters.push((index, sum));
                     writes.push((key, (Some(sum), 0)));
                 }
-                Change::IncrementKeepTtl { by, ttl_ms }
-                | Change::IncrementWithin { by, ttl_ms, .. } => {
-                    let (_, before, kept) = self.read(key, at).unwrap_or((0, 0, expiry(*ttl_ms)));
+                Change::IncrementKeepTtl { by, lifetime }
+                | Change::IncrementWithin { by, lifetime, .. } => {
+                    let (_, before, kept) = self.read(key, at).unwrap_or((0, 0, expiry(*lifetime)));
                     if let Change::IncrementWithin { min, max, .. } = *change {
                         assert!((min..=max).contains(&(before + by)), "a sum passes its bounds");
                     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Lifetime, Operation, RequestId, Write};
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions};
 use coracle_raft::network::transport::Transport;
@@ -47,7 +47,7 @@ pub(crate) fn new_host(
 pub(crate) fn put_request(sequence: u64) -> Write {
     let created_ms = WallClock.now_ms();
     let id = RequestId { client: 7, sequence, created_ms, lowest_unanswered: 1 };
-    let change = Change::Put { value: Bytes::new(), ttl_ms: 0 };
+    let change = Change::Put { value: Bytes::new(), lifetime: Lifetime::FOREVER };
     let operations = vec![Operation { key: Bytes::from("k"), condition: None, change }];
     Write { id, keyspace: 1, position: 5, epoch: 0, operations }
 }

@@ -303,6 +303,32 @@ mutants! {
     RecoversAcrossRings = "recovers-across-rings",
     /// The planner places a ring's replicas by the layout of `default`.
     PlansByDefaultLayout = "plans-by-default-layout",
+    /// A write does not delete the index entries of the value that it replaces.
+    KeepsOldEntries = "keeps-old-entries",
+    /// A write of a key that has index entries adds no new ones.
+    SkipsNewEntries = "skips-new-entries",
+    /// A write gives its index entries no expiry.
+    EntriesNeverExpire = "entries-never-expire",
+    /// A write that changes a key's expiry leaves that of its index entries.
+    EntriesKeepExpiry = "entries-keep-expiry",
+    /// A delete-range leaves the index entries of its keys.
+    DeleteRangeKeepsEntries = "delete-range-keeps-entries",
+    /// A resolve changes no index entries.
+    ResolveSkipsEntries = "resolve-skips-entries",
+    /// A step of an index writes a locked entity's entries above the version of its commit.
+    FillsPastLocks = "fills-past-locks",
+    /// Each step of a fill but the last skips its first key.
+    FillSkipsKeys = "fill-skips-keys",
+    /// The child of a split takes an index that is filling for filled.
+    SplitEndsFill = "split-ends-fill",
+    /// An index stays filled when its shard absorbs one where it is not.
+    MergeEndsFill = "merge-ends-fill",
+    /// A query is answered at a version at which its index is not filled.
+    QueriesUnfilled = "queries-unfilled",
+    /// An append does not store its counter, and overwrites the key with its number.
+    AppendsRepeatNumbers = "appends-repeat-numbers",
+    /// An append leaves out every number that ends in 3.
+    AppendsSkipNumbers = "appends-skip-numbers",
 }
 
 impl Mutant {
@@ -338,6 +364,24 @@ impl Mutant {
         Mutant::SpreadsWrongClocks,
         Mutant::WaitsAcrossEpochs,
         Mutant::ChoosesPastLocks,
+    ];
+
+    /// The mutants of indexes and appends. The raft crate's tests `index_model` and `appends`
+    /// detect them.
+    pub const OF_INDEXES: &'static [Mutant] = &[
+        Mutant::KeepsOldEntries,
+        Mutant::SkipsNewEntries,
+        Mutant::EntriesNeverExpire,
+        Mutant::EntriesKeepExpiry,
+        Mutant::DeleteRangeKeepsEntries,
+        Mutant::ResolveSkipsEntries,
+        Mutant::FillsPastLocks,
+        Mutant::FillSkipsKeys,
+        Mutant::SplitEndsFill,
+        Mutant::MergeEndsFill,
+        Mutant::QueriesUnfilled,
+        Mutant::AppendsRepeatNumbers,
+        Mutant::AppendsSkipNumbers,
     ];
 
     /// Returns whether this mutant is enabled.

@@ -110,10 +110,21 @@ impl IndexedBatch {
         user_key: &[u8],
         version_max: u64,
     ) -> Result<Option<Versioned>, Error> {
+        self.prefetch(keyspace, user_key, Wanted::Newest);
+        self.get_unexpected(keyspace, user_key, version_max)
+    }
+
+    /// Like [`IndexedBatch::get_at`], for a key that is not among the expected reads. A search for
+    /// it would load all of those at once.
+    pub fn get_unexpected(
+        &mut self,
+        keyspace: u32,
+        user_key: &[u8],
+        version_max: u64,
+    ) -> Result<Option<Versioned>, Error> {
         let prefix = key::data_prefix(keyspace, user_key);
         let from = key::data_at(&prefix, version_max);
         self.update_index();
-        self.prefetch(keyspace, user_key, Wanted::Newest);
         let base = |from: &[u8]| match self.is_cached {
             true => self.engine.first_cached(from, &prefix)?.ok_or_else(cache_miss),
             false => self.engine.first(from, &prefix),

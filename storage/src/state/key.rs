@@ -25,6 +25,8 @@ pub enum Kind {
     Lock = 0x05,
     /// The record of a committed batch over several entities.
     Transaction = 0x06,
+    /// The indexes of one keyspace, with their progress.
+    Indexes = 0x07,
     /// One version of one user key.
     Data = 0x10,
     /// A record of the change log: keys that one Raft entry changed in one keyspace.
@@ -128,6 +130,11 @@ pub enum Key {
         /// Client, sequence and creation time of the request id.
         id: [u64; 3],
     },
+    /// See [`Kind::Indexes`].
+    Indexes {
+        /// The keyspace id.
+        keyspace: u32,
+    },
     /// See [`Kind::Data`].
     Data {
         /// The keyspace id.
@@ -153,6 +160,9 @@ pub enum Key {
 /// Highest distance of a change's version from the first version of its record. It tells a reader
 /// how far below its cursor to start; further changes go into the next record.
 pub const CHANGE_OFFSET_MAX: u64 = 1_023;
+/// The bit that turns a keyspace's id into that of its hidden twin, which holds the entries of its
+/// indexes. The two have one GC threshold.
+pub const HIDDEN_BIT: u32 = 1 << 31;
 /// Size of the key of a result or age index record.
 pub(crate) const RESULT_KEY_BYTES: usize = 1 + 3 * 8;
 /// Kind, keyspace, first version, shard and part.
@@ -177,6 +187,7 @@ impl Key {
             Key::Watermark { client } => watermark(*client),
             Key::Lock { keyspace, position, version } => lock(*keyspace, *position, *version),
             Key::Transaction { keyspace, position, id } => transaction(*keyspace, *position, *id),
+            Key::Indexes { keyspace } => indexes(*keyspace),
             Key::Data { keyspace, key, version } => data(*keyspace, key, *version),
             Key::Change { keyspace, first, shard, part } => {
                 change(*keyspace, *first, *shard, *part)
@@ -208,6 +219,10 @@ impl Key {
                 let [keyspace, position, client, sequence, created] = numbers(rest)?;
                 let id = [client, sequence, created];
                 Some(Key::Transaction { keyspace: keyspace.try_into().ok()?, position, id })
+            }
+            k if k == Kind::Indexes as u8 => {
+                let [keyspace] = numbers(rest)?;
+                Some(Key::Indexes { keyspace: keyspace.try_into().ok()? })
             }
             k if k == Kind::Data as u8 => {
                 let (prefix, version) = split_data(bytes)?;
@@ -270,6 +285,11 @@ pub fn lock(keyspace: u32, position: u64, version: u64) -> PhysicalKey {
 /// Returns the key of a `Transaction` record.
 pub fn transaction(keyspace: u32, position: u64, id: [u64; 3]) -> PhysicalKey {
     join(Kind::Transaction, &[keyspace.into(), position, id[0], id[1], id[2]])
+}
+
+/// Returns the key of an `Indexes` record.
+pub fn indexes(keyspace: u32) -> PhysicalKey {
+    join(Kind::Indexes, &[keyspace.into()])
 }
 
 /// Returns the key of one version of a user key.
@@ -448,7 +468,8 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let golden: [(Key, &[u8]); 9] = [
+        let golden: [(Key, &[u8]); 10] = [
+            (Key::Indexes { keyspace: 7 }, b"\x07\0\0\0\0\0\0\0\x07"),
             (
                 Key::Lock { keyspace: 7, position: 1, version: 2 },
                 b"\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02",

@@ -175,12 +175,12 @@ impl<'a> Reader<'a> {
         Scan::new(&*self.view, range, reverse, version_max)
     }
 
-    /// Hashes the results, client watermarks, locks, transaction records and the data visible at
-    /// `version`, ignoring keys outside `arc`. Equal states hash equally regardless of compaction.
-    /// Reads the whole store.
+    /// Hashes the results, client watermarks, locks, transaction records, indexes and the data
+    /// visible at `version`, ignoring keys outside `arc`. Equal states hash equally regardless of
+    /// compaction. Reads the whole store.
     pub fn state_hash(&self, arc: Option<&ArcFilter>, version: u64) -> Result<u64, Error> {
         let mut hash = Fnv64::new();
-        for kind in [Kind::Result, Kind::Watermark, Kind::Lock, Kind::Transaction] {
+        for kind in [Kind::Result, Kind::Watermark, Kind::Lock, Kind::Transaction, Kind::Indexes] {
             let mut cursor = self.view.seek(kind.range(), false)?;
             while let Some((key, value)) = cursor.next()? {
                 hash.update(&key);

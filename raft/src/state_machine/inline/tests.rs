@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
+use coracle_proto::index::Index;
+use coracle_proto::v1;
 use coracle_storage::state::{Engines, MapEngines, OpenState, RocksEngines, StateOptions};
 use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::testing::VirtualExec;
@@ -16,7 +19,10 @@ use super::*;
 use crate::apply::Outcome;
 use crate::apply::dedup::AGE_MS_MAX;
 use crate::command::descriptor::Descriptor;
-use crate::command::{Condition, Entity, Operation, RangeCheck, RequestId, StepOutcome};
+use crate::command::{
+    Condition, Entity, IndexSet, KeyHashing, Lifetime, Operation, RangeCheck, RequestId, Settings,
+    StepOutcome,
+};
 use crate::types::{EncodedCommand, Position, log_id};
 
 const NOW_MS: u64 = 1_000_000;
@@ -36,7 +42,7 @@ fn write(client: u64, sequence: u64, condition: Option<Condition>, change: Chang
 }
 
 fn put(bytes: usize) -> Change {
-    Change::Put { value: vec![b'1'; bytes].into(), ttl_ms: 0 }
+    Change::Put { value: vec![b'1'; bytes].into(), lifetime: Lifetime::FOREVER }
 }
 
 /// Opens a shard that has applied entry 1.
@@ -110,7 +116,7 @@ fn slow_store_loads_what_entries_read_in_parallel_with_the_same_result() {
         let mut write = match n % 5 {
             0 => write(n, 1, Some(Condition::IfAbsent), put(2)),
             1 => write(n, 1, None, Change::Increment { by: 1 }),
-            2 => write(n, 1, None, Change::Touch { ttl_ms: 9 }),
+            2 => write(n, 1, None, Change::Touch { lifetime: Lifetime::Ttl(9) }),
             3 => write(n, 1, None, Change::CheckRange(range)),
             _ => write(n, 1, None, put(3)),
         };
@@ -130,6 +136,40 @@ fn slow_store_loads_what_entries_read_in_parallel_with_the_same_result() {
     let windows = exec.parallel_reads.lock().clone();
     assert_eq!(windows[..3], [32, 256, 256]);
     assert!(windows.iter().sum::<usize>() >= 4 * entries.len(), "{windows:?}");
+}
+
+#[test]
+fn old_values_that_an_index_needs_are_probed_and_loaded_in_parallel() {
+    let (engines, exec) = (rocks(), VirtualExec::default());
+    let state = shard(&engines, "/1");
+    let hashing = KeyHashing { rule: EntityRule::Whole, hash_seed: 7 };
+    let index =
+        v1::Index { id: 1, name: "i".into(), fields: vec!["$.a".into()], r#match: "".into() };
+    let indexes = vec![Index::parse(&index, hashing.rule).expect("a valid definition")];
+    let indexes = Some(IndexSet { hashing, indexes });
+    let settings =
+        Settings { keyspace: 1, history_ms: 0, revision: 1, change_log_off: false, indexes };
+    let puts = |sequences: std::ops::Range<u64>, bytes| {
+        Command::Writes(sequences.map(|sequence| write(1, sequence, None, put(bytes))).collect())
+    };
+    let entries =
+        [entry(2, Command::Settings(vec![settings])), entry(3, puts(1..2, BYTES_MAX + 1))];
+    state.apply_batch(&entries).expect("a healthy disk");
+    let view = state.read().expect("open");
+    let step = view.indexes.next_step((view.reader.view(), view.clock), (1, 1), 1);
+    let step = Command::IndexStep(step.expect("readable").expect("the index is new"));
+    state.apply_batch(&[entry(4, step)]).expect("a healthy disk");
+
+    // The key of sequence 8 has the large value.
+    for (index, sequence, is_declined) in [(5, 2, false), (6, 8, true)] {
+        let mut counts = [0; 3];
+        apply(&state, &[entry(index, puts(sequence..sequence + 1, 1))], &mut counts);
+        assert_eq!(counts[2] == 1, is_declined, "sequence {sequence}");
+    }
+    state.prefetch_on(Arc::new(exec.clone()));
+    (0..9).for_each(|_| state.store().expect("open").read_speed().record(Duration::from_secs(1)));
+    state.apply_batch(&[entry(7, puts(10..14, 1))]).expect("a healthy disk");
+    assert_eq!(*exec.parallel_reads.lock(), [4]);
 }
 
 #[test]
