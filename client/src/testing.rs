@@ -2,10 +2,10 @@
 //! sockets or disks.
 //!
 //! A [`FakeCluster`] implements the whole contract: versions, conditions, atomic batches, counters,
-//! TTLs, scans at one version, delete-ranges, historical reads, sessions, exactly-once writes,
-//! snapshots, watches and queues. It models nodes, leaders, replicas and a shard map behind the
-//! client's network interface ([`net`](crate::net)), so the client behaves as it does in
-//! production. The [`conformance`] suite runs against both fake and real clusters.
+//! appends, TTLs, scans at one version, indexes, delete-ranges, historical reads, sessions,
+//! exactly-once writes, snapshots, watches and queues. It models nodes, leaders, replicas and a shard
+//! map behind the client's network interface ([`net`](crate::net)), so the client behaves as it does
+//! in production. The [`conformance`] suite runs against both fake and real clusters.
 //!
 //! Tests can inject slow nodes, lost responses, errors, leader changes and node failures. With
 //! tokio's paused clock (`#[tokio::test(start_paused = true)]`), timeouts take no real time and
@@ -56,6 +56,9 @@
 //! move replicas, change nodes or undo an operation fail as unsupported. To test those, use a real
 //! cluster: `coracle demo`.
 //!
+//! An index is filled at once, without counting the keys read, unless [`FakeCluster::hold_fills`]
+//! delays that. Each query examines all keys of its keyspace.
+//!
 //! Watches, snapshots and waits for a task follow the state of nodes and shards. They are not
 //! counted as requests, and ignore the delays, losses and scripts of requests.
 
@@ -87,6 +90,7 @@ mod model;
 mod read;
 mod write;
 mod scan;
+mod index;
 mod commit;
 mod range;
 mod queue;
@@ -414,6 +418,16 @@ impl FakeCluster {
     /// faults.
     pub fn script(&self, node: NodeId, acts: impl IntoIterator<Item = Act>) {
         self.state.lock().faults.script(node, acts);
+    }
+
+    /// Leaves new indexes unfilled until [`FakeCluster::finish_fills`], so that their queries fail.
+    pub fn hold_fills(&self) {
+        self.state.lock().model.fills.is_held = true;
+    }
+
+    /// Fills all indexes, and later ones at once.
+    pub fn finish_fills(&self) {
+        self.change(Model::finish_fills);
     }
 
     /// Sets the cluster's active version. At the previous release's, the upgrade is not finalized.

@@ -8,13 +8,12 @@ use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{entity, limits, v1};
+use coracle_proto::{append, entity, limits, v1};
 use tokio::time::Instant;
 
 use super::group::{Verdict, reused_id_fault};
 use super::model::{KeyLocation, Model};
 use super::request_log::first_key;
-use super::write::check_operation;
 use crate::topology::{NodeId, ShardId};
 
 impl Model {
@@ -79,7 +78,7 @@ impl Model {
     /// Validates the request, and locates each of its items.
     fn locate_items(&self, request: &v1::CommitRequest) -> Result<Vec<KeyLocation>, Fault> {
         limits::check_commit(&request.items)?;
-        let (mut locations, mut entities) = (Vec::new(), BTreeSet::new());
+        let (mut locations, mut entities, mut home) = (Vec::new(), BTreeSet::new(), None);
         for item in &request.items {
             let keyspace = self.requested_keyspace(&item.keyspace)?;
             match &item.kind {
@@ -90,7 +89,7 @@ impl Model {
                     let message = "a get is valid only in a batch within one entity";
                     return Err(Fault::invalid("operation.get", message));
                 }
-                Some(Kind::Operation(operation)) => check_operation(operation)?,
+                Some(Kind::Operation(operation)) => self.check_operation(keyspace, operation)?,
                 Some(Kind::RangeCheck(_)) if request.one_shard => {
                     let message = "a batch for one shard holds no range check";
                     return Err(Fault::invalid("one_shard", message));
@@ -110,7 +109,11 @@ impl Model {
             if self.requested_ring(&request.items[0].keyspace)?.id() != keyspace.ring {
                 return Err(Fault::new(Reason::CrossRing, "a batch must stay within one ring"));
             }
-            entities.insert((keyspace.id, keyspace.rule.entity(&key).to_vec()));
+            let entity = (keyspace.id, keyspace.rule.entity(&key).to_vec());
+            if *home.get_or_insert_with(|| entity.clone()) != entity && is_append(item) {
+                return Err(append::away_from_home().with(metadata::ITEM, locations.len() - 1));
+            }
+            entities.insert(entity);
         }
         if !request.one_shard {
             limits::check_commit_entities(entities.len())?;
@@ -155,9 +158,13 @@ impl Model {
         let v1::RangeCheck { start, end, prefix, .. } = range.clone();
         let scan = v1::ScanRequest { start, end, prefix, ..Default::default() };
         let keys = self.keys_after(&scan, keyspace, &Bytes::new());
-        let stored = keys.filter_map(|key| self.lookup(keyspace, key, version));
-        let live: Vec<_> = stored.filter(|stored| !stored.is_absent_at(version)).collect();
+        let live: Vec<_> = keys.filter_map(|key| self.live(keyspace, key, version)).collect();
         live.len() == range.keys as usize
             && live.iter().all(|stored| stored.version <= range.version)
     }
+}
+
+fn is_append(item: &v1::CommitItem) -> bool {
+    let Some(Kind::Operation(operation)) = &item.kind else { return false };
+    matches!(operation.kind, Some(v1::operation::Kind::Append(_)))
 }

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::addresses::address;
 use super::change_log::ChangeLog;
 use super::group::{FakeGroup, LogPosition};
+use super::index::Fills;
 use super::queue::QueueMemory;
 use super::rings::add_rings;
 use super::shape::Shape;
@@ -48,6 +49,7 @@ pub(super) struct Model {
     pub(super) changes: ChangeLog,
     /// By the queue's keyspace and name.
     pub(super) queues: BTreeMap<(KeyspaceId, String), QueueMemory>,
+    pub(super) fills: Fills,
     /// Id of the next keyspace. Ids are never reused.
     next_keyspace: u32,
     /// GC threshold at the last change of history or holds. Neither lowers it.
@@ -111,6 +113,7 @@ impl Model {
             keys: BTreeMap::new(),
             changes: ChangeLog::default(),
             queues: BTreeMap::new(),
+            fills: Fills::default(),
             next_keyspace: DEFAULT_KEYSPACE.0 + 1,
             gc_thresholds: BTreeMap::new(),
             down: BTreeSet::new(),
@@ -156,9 +159,10 @@ impl Model {
         v1::ShardMap { server_time_ms: self.now_ms(), ..self.wire.clone() }
     }
 
-    pub(super) fn change_map(&mut self, change: impl FnOnce(&mut v1::ShardMap)) {
-        change(&mut self.wire);
+    pub(super) fn change_map<T>(&mut self, change: impl FnOnce(&mut v1::ShardMap) -> T) -> T {
+        let result = change(&mut self.wire);
         self.map = ShardMap::from_proto(&self.wire).expect("the changed map is valid");
+        result
     }
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {
@@ -443,6 +447,16 @@ impl Model {
         versions.iter().rev().find(|stored| stored.version <= version)
     }
 
+    /// Returns a key's version at `version`, unless it is deleted or has expired.
+    pub(super) fn live(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Bytes,
+        version: u64,
+    ) -> Option<&KeyVersion> {
+        self.lookup(keyspace, key, version).filter(|stored| !stored.is_absent_at(version))
+    }
+
     pub(super) fn served(
         &self,
         location: KeyLocation,
@@ -495,7 +509,7 @@ impl Model {
     /// Describes a write that is about to be stored.
     fn change_of(&self, keyspace: KeyspaceId, key: &Bytes, stored: &KeyVersion) -> v1::Change {
         let version = stored.version;
-        let before = self.lookup(keyspace, key, version).filter(|old| !old.is_absent_at(version));
+        let before = self.live(keyspace, key, version);
         let keyspace = self.map.keyspace_by_id(keyspace).expect("the keyspace exists");
         v1::Change {
             key: key.clone(),

@@ -1,10 +1,11 @@
-//! Implements scans for the fake cluster: in key order, at one version across all shards, with the
-//! server's resume tokens.
+//! Implements scans for the fake cluster: in the order of the keys or of an index, at one version
+//! across all shards, with the server's resume tokens.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_proto::entity::successor;
+use coracle_proto::index::{self, Query};
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::KeyspaceId;
@@ -22,6 +23,8 @@ pub(super) struct ScanCursor {
     request: v1::ScanRequest,
     keyspace: KeyspaceId,
     shards: Vec<ShardId>,
+    /// The entries that a query has found, in ascending order.
+    found: Option<Vec<Bytes>>,
     pub(super) token: ScanToken,
     pub(super) done: bool,
 }
@@ -42,6 +45,7 @@ impl Model {
             return Err(Fault::new(Reason::Unsupported, message));
         }
         let keyspace = self.requested_keyspace(&request.keyspace)?.clone();
+        let query = Query::of(&keyspace, &request)?;
         let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
         let mut token = match request.resume_token.is_empty() {
             true => ScanToken::begin(&request, keyspace.id, at_version),
@@ -53,7 +57,7 @@ impl Model {
         };
         let by_prefix = keyspace.rule.entity_of_prefix(&request.prefix);
         let range = || keyspace.rule.entity_of_range(&request.start, &request.end);
-        let entity = by_prefix.or_else(range);
+        let entity = query.as_ref().map_or_else(|| by_prefix.or_else(range), Query::entity);
         let shards: Vec<ShardId> = match entity {
             Some(entity) => vec![self.map.locate_key(&keyspace, entity).id],
             None => self.map.ring(keyspace.ring).shards().iter().map(|shard| shard.id).collect(),
@@ -80,12 +84,14 @@ impl Model {
         let location = KeyLocation { keyspace: keyspace.id, shard: shards[0] };
         let keys = self.keys_after(&request, keyspace.id, &Bytes::new());
         self.check_unchanged(location, keys, request.read.as_ref())?;
-        Ok(ScanCursor { request, keyspace: keyspace.id, shards, token, done: false })
+        let found = query.map(|query| self.find_entries(&keyspace, &query, token.version));
+        let found = found.transpose()?;
+        Ok(ScanCursor { request, keyspace: keyspace.id, shards, found, token, done: false })
     }
 
     /// Returns the next page at the scan's version.
     pub(super) fn next_page(&self, cursor: &mut ScanCursor) -> v1::ScanResponse {
-        let ScanCursor { request, keyspace, shards, token, .. } = &*cursor;
+        let ScanCursor { request, keyspace, shards, found, token, .. } = &*cursor;
         let entries_max = token.remaining.and_then(|count| usize::try_from(count).ok());
         let bytes_max = match request.page_bytes as usize {
             0 => limits::SCAN_PAGE_BYTES,
@@ -93,29 +99,35 @@ impl Model {
         };
         let (mut entries, mut bytes, mut has_more) = (Vec::new(), 0, false);
         let mut last = token.last_key.clone();
-        let keys = self.keys_after(request, *keyspace, &token.last_key);
-        for (examined, key) in keys.enumerate() {
+        let places = match found {
+            Some(found) => entries_after(found, &token.last_key, request.reverse),
+            None => self.keys_after(request, *keyspace, &token.last_key),
+        };
+        for (examined, place) in places.enumerate() {
             // As on servers, skipped keys count against the page limit, so a page may be empty.
             if examined == self.page_entries || Some(entries.len()) == entries_max {
                 has_more = true;
                 break;
             }
-            let stored = self.lookup(*keyspace, key, token.version);
-            let Some(stored) = stored.filter(|stored| !stored.is_absent_at(token.version)) else {
-                last = key.clone();
+            let (key, position) = match found.as_ref().and_then(|_| index::key_of(place)) {
+                Some(key) => (place.slice_ref(key), place.clone()),
+                None => (place.clone(), Bytes::new()),
+            };
+            let Some(stored) = self.live(*keyspace, &key, token.version) else {
+                last = place.clone();
                 continue;
             };
             let mut entry = stored.entry();
             if request.keys_only {
                 entry.value = Bytes::new();
             }
-            bytes += key.len() + entry.value.len();
+            bytes += key.len() + position.len() + entry.value.len();
             if bytes > bytes_max && !entries.is_empty() {
                 has_more = true;
                 break;
             }
-            last = key.clone();
-            entries.push(v1::KeyValue { key: key.clone(), entry: Some(entry) });
+            last = place.clone();
+            entries.push(v1::KeyValue { key, entry: Some(entry), position });
         }
         let step = |shard: &ShardId| {
             let location = KeyLocation { keyspace: *keyspace, shard: *shard };
@@ -170,4 +182,17 @@ impl Model {
             false => Box::new(keys),
         }
     }
+}
+
+/// Returns a query's remaining entries in the order of its scan.
+fn entries_after<'a>(
+    found: &'a [Bytes],
+    last: &Bytes,
+    reverse: bool,
+) -> Box<dyn Iterator<Item = &'a Bytes> + 'a> {
+    if reverse {
+        let end = found.partition_point(|entry| last.is_empty() || entry < last);
+        return Box::new(found[..end].iter().rev());
+    }
+    Box::new(found[found.partition_point(|entry| entry <= last)..].iter())
 }

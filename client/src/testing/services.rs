@@ -368,6 +368,30 @@ impl ClusterService for FakeNode {
         let deleted = self.cluster.change(|model| model.delete_keyspace(&request.into_inner()));
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(deleted?) }))
     }
+
+    async fn create_index(
+        &self,
+        request: Request<v1::CreateIndexRequest>,
+    ) -> Result<Response<v1::CreateIndexResponse>, Status> {
+        let created = self.cluster.change(|model| model.create_index(request.get_ref()));
+        Ok(Response::new(v1::CreateIndexResponse { index: Some(created?) }))
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<v1::DropIndexRequest>,
+    ) -> Result<Response<v1::DropIndexResponse>, Status> {
+        let dropped = self.cluster.change(|model| model.drop_index(request.get_ref()));
+        Ok(Response::new(v1::DropIndexResponse { index: Some(dropped?) }))
+    }
+
+    async fn list_indexes(
+        &self,
+        request: Request<v1::ListIndexesRequest>,
+    ) -> Result<Response<v1::ListIndexesResponse>, Status> {
+        let indexes = self.cluster.state.lock().model.list_indexes(&request.get_ref().keyspace)?;
+        Ok(Response::new(v1::ListIndexesResponse { indexes }))
+    }
 }
 
 #[async_trait]

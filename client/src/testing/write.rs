@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId};
-use coracle_proto::v1;
 use coracle_proto::v1::condition;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{append, formats, limits, v1};
 use tokio::time::Instant;
 
 use super::group::{StoredResult, Verdict, reused_id_fault};
@@ -29,6 +28,14 @@ pub(super) struct Write {
     answer: WriteKind,
 }
 
+/// The writes of a batch to one keyspace, before they are stored.
+struct Draft<'a> {
+    model: &'a Model,
+    keyspace: KeyspaceId,
+    version: u64,
+    writes: &'a mut BTreeMap<Bytes, KeyVersion>,
+}
+
 #[derive(Clone, Copy)]
 enum WriteKind {
     Put,
@@ -40,7 +47,8 @@ impl Write {
     /// Validates and converts a put.
     pub(super) fn put(request: v1::PutRequest) -> Result<Write, Fault> {
         limits::check_put(&request)?;
-        let put = v1::PutOperation { value: request.value, ttl_ms: request.ttl_ms };
+        let (ttl_ms, expires_at_ms) = (request.ttl_ms, request.expires_at_ms);
+        let put = v1::PutOperation { value: request.value, ttl_ms, expires_at_ms };
         let (key, condition) = (request.key, request.condition);
         Ok(Write {
             keyspace: request.keyspace,
@@ -82,8 +90,8 @@ impl Model {
     /// Executes a write received by `receiver`.
     pub(super) fn write(&mut self, receiver: NodeId, write: &Write) -> Result<Answer, Fault> {
         let keyspace = self.requested_keyspace(&write.keyspace)?;
+        write.operations.iter().try_for_each(|it| self.check_operation(keyspace, it))?;
         check_one_entity(keyspace, &write.operations)?;
-        write.operations.iter().try_for_each(check_operation)?;
         let first = &write.operations[0].key;
         let location = self.locate(&write.keyspace, first, write.route.as_ref())?;
         let node = self.reach_leader(receiver, location.shard)?;
@@ -101,6 +109,17 @@ impl Model {
             verdict
         })?;
         self.write_response(location, node, write.answer, &stored)
+    }
+
+    /// Rejects an operation that is malformed, or that the cluster's active version lacks.
+    pub(super) fn check_operation(
+        &self,
+        keyspace: &Keyspace,
+        operation: &v1::Operation,
+    ) -> Result<(), Fault> {
+        formats::require_for_operation(self.map.active_version(), operation)?;
+        append::check_entity(keyspace, operation)?;
+        check_form(operation)
     }
 
     /// Returns the write's stored result, or runs `evaluate` and stores its result.
@@ -150,13 +169,9 @@ impl Model {
         mut results: Vec<v1::OperationResult>,
         version: u64,
     ) -> Verdict {
-        let present = |model: &Model, keyspace: KeyspaceId, key: &Bytes| -> Option<KeyVersion> {
-            let stored = model.lookup(keyspace, key, version)?;
-            (!stored.is_absent_at(version)).then(|| stored.clone())
-        };
         for (&(keyspace, operation), result) in operations.iter().zip(&mut results) {
-            let current = present(self, keyspace, &operation.key);
-            if !condition_holds(operation.condition.as_ref(), current.as_ref()) {
+            let current = self.live(keyspace, &operation.key, version);
+            if !condition_holds(operation.condition.as_ref(), current) {
                 result.condition_failed = true;
                 result.current = current.map(|stored| stored.entry());
             }
@@ -168,27 +183,15 @@ impl Model {
         let mut all: BTreeMap<KeyspaceId, BTreeMap<Bytes, KeyVersion>> = BTreeMap::new();
         for (index, &(keyspace, operation)) in operations.iter().enumerate() {
             let (writes, result) = (all.entry(keyspace).or_default(), &mut results[index]);
-            let found = present(self, keyspace, &operation.key);
-            let kind = match &operation.kind {
-                Some(Kind::Check(_)) | None => continue,
-                Some(Kind::Get(_)) => {
-                    result.current = found.map(|stored| stored.entry());
-                    continue;
+            let mut draft = Draft { model: self, keyspace, version, writes };
+            match draft.apply(operation, result) {
+                Ok(()) if result.condition_failed => {
+                    let mut alone = vec![v1::OperationResult::default(); operations.len()];
+                    (alone[index].condition_failed, alone[index].current) =
+                        (true, result.current.take());
+                    return Verdict::ConditionFailed(alone);
                 }
-                Some(kind) => kind,
-            };
-            let before = writes.get(&operation.key).or(found.as_ref());
-            let before = before.filter(|stored| stored.value.is_some());
-            match changed(kind, before, version, &mut result.counter) {
-                Ok(Some(stored)) => {
-                    writes.insert(operation.key.clone(), stored);
-                }
-                Ok(None) => {
-                    let mut results = vec![v1::OperationResult::default(); operations.len()];
-                    results[index].condition_failed = true;
-                    results[index].current = found.map(|stored| stored.entry());
-                    return Verdict::ConditionFailed(results);
-                }
+                Ok(()) => {}
                 Err(why) => return Verdict::Invalid(why),
             }
         }
@@ -236,37 +239,93 @@ fn is_increment(operation: &v1::Operation) -> bool {
     )
 }
 
-/// Returns what an operation that writes makes of a key, or `None` if it fails like a condition.
-fn changed(
-    kind: &Kind,
-    before: Option<&KeyVersion>,
-    version: u64,
-    counter: &mut i64,
-) -> Result<Option<KeyVersion>, &'static str> {
-    let value = before.and_then(|stored| stored.value.clone());
-    let kept = |ttl_ms| before.map_or(expiry(version, ttl_ms), |stored| stored.expires_at);
-    let stored = |value, expires_at| Ok(Some(KeyVersion { version, value, expires_at }));
-    let (by, expires_at, min, max) = match kind {
-        Kind::Put(put) => return stored(Some(put.value.clone()), expiry(version, put.ttl_ms)),
-        Kind::PutKeepTtl(put) => return stored(Some(put.value.clone()), kept(put.ttl_ms)),
-        Kind::Touch(_) if value.is_none() => return Ok(None),
-        Kind::Touch(touch) => return stored(value, expiry(version, touch.ttl_ms)),
-        Kind::Delete(_) => return stored(None, 0),
-        Kind::Increment(it) => (it.by, kept(0), None, None),
-        Kind::IncrementClearTtl(it) => (it.by, 0, None, None),
-        Kind::IncrementKeepTtl(it) => (it.by, kept(it.ttl_ms), None, None),
-        Kind::IncrementWithin(it) => (it.by, kept(it.ttl_ms), it.min, it.max),
-        Kind::Check(_) | Kind::Get(_) => unreachable!("these write nothing"),
-    };
-    *counter = add(value.as_deref(), by)?;
-    if !(min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX)).contains(&*counter) {
-        return Ok(None);
+impl Draft<'_> {
+    /// Adds an operation's writes, or marks its result if it fails like a condition.
+    fn apply(
+        &mut self,
+        operation: &v1::Operation,
+        result: &mut v1::OperationResult,
+    ) -> Result<(), &'static str> {
+        let (key, version) = (&operation.key, self.version);
+        let found = self.model.live(self.keyspace, key, version).map(KeyVersion::entry);
+        let expires_at = expiry(version, limits::expiry_of(operation));
+        let before = self.live(key);
+        let kept = before.map_or(expires_at, |stored| stored.expires_at);
+        let before = before.and_then(|stored| stored.value.clone());
+        let mut sum = |by, min: Option<i64>, max: Option<i64>| {
+            result.counter = add(before.as_deref(), by)?;
+            let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
+            let text = Bytes::from(result.counter.to_string());
+            Ok::<_, &'static str>(bounds.contains(&result.counter).then_some(text))
+        };
+        // Without a value, the operation fails like a condition.
+        let (value, expires_at) = match &operation.kind {
+            Some(Kind::Put(put)) => (Some(put.value.clone()), expires_at),
+            Some(Kind::PutKeepTtl(put)) => (Some(put.value.clone()), kept),
+            Some(Kind::Touch(_)) => (before.clone(), expires_at),
+            Some(Kind::Increment(it)) => (sum(it.by, None, None)?, kept),
+            Some(Kind::IncrementClearTtl(it)) => (sum(it.by, None, None)?, 0),
+            Some(Kind::IncrementKeepTtl(it)) => (sum(it.by, None, None)?, kept),
+            Some(Kind::IncrementWithin(it)) => (sum(it.by, it.min, it.max)?, kept),
+            Some(Kind::Append(it)) => return self.append(key, it, expires_at, result),
+            Some(Kind::Delete(_)) => {
+                self.write(key.clone(), None, 0);
+                return Ok(());
+            }
+            Some(Kind::Get(_)) => {
+                result.current = found;
+                return Ok(());
+            }
+            Some(Kind::Check(_)) | None => return Ok(()),
+        };
+        match value {
+            Some(value) => self.write(key.clone(), Some(value), expires_at),
+            None => (result.condition_failed, result.current) = (true, found),
+        }
+        Ok(())
     }
-    stored(Some(Bytes::from(counter.to_string())), expires_at)
+
+    fn append(
+        &mut self,
+        prefix: &[u8],
+        append: &v1::AppendOperation,
+        expires_at: u64,
+        result: &mut v1::OperationResult,
+    ) -> Result<(), &'static str> {
+        let counter = self.live(&append.counter);
+        let kept = counter.map_or(0, |stored| stored.expires_at);
+        let number = add(counter.and_then(|stored| stored.value.as_deref()), 1)?;
+        let key = Bytes::from(append::key(prefix, number.unsigned_abs()));
+        result.counter = number;
+        result.condition_failed = number < 1 || self.live(&key).is_some();
+        if result.condition_failed {
+            let found = self.model.live(self.keyspace, &key, self.version).filter(|_| number > 0);
+            result.current = found.map(|it| v1::Entry { value: Bytes::new(), ..it.entry() });
+            return Ok(());
+        }
+        self.write(append.counter.clone(), Some(number.to_string().into()), kept);
+        self.write(key, Some(append.value.clone()), expires_at);
+        Ok(())
+    }
+
+    /// Returns a key's version after the operations so far, unless it is absent.
+    fn live(&self, key: &Bytes) -> Option<&KeyVersion> {
+        let stored = || self.model.lookup(self.keyspace, key, self.version);
+        self.writes.get(key).or_else(stored).filter(|it| !it.is_absent_at(self.version))
+    }
+
+    /// Writes a value or a deletion. A value whose expiry has passed is a deletion, as on servers.
+    fn write(&mut self, key: Bytes, value: Option<Bytes>, expires_at: u64) {
+        let mut stored = KeyVersion { version: self.version, value, expires_at };
+        if stored.is_absent_at(self.version) {
+            (stored.value, stored.expires_at) = (None, 0);
+        }
+        self.writes.insert(key, stored);
+    }
 }
 
 /// Rejects a malformed operation.
-pub(super) fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
+fn check_form(operation: &v1::Operation) -> Result<(), Fault> {
     use condition::Kind::{IfAbsent, IfPresent};
     if let Some(Kind::IncrementWithin(increment)) = &operation.kind
         && increment.min.zip(increment.max).is_some_and(|(min, max)| min > max)
@@ -337,9 +396,9 @@ fn omit_values(results: &mut [v1::OperationResult]) {
 }
 
 /// Returns the version at which a value written at `version` expires; 0 for never.
-fn expiry(version: u64, ttl_ms: u64) -> u64 {
+fn expiry(version: u64, (ttl_ms, expires_at_ms): (u64, u64)) -> u64 {
     match ttl_ms {
-        0 => 0,
+        0 => version_at(expires_at_ms),
         ttl_ms => version_at(ms_of(version).saturating_add(ttl_ms).min(LAST_MS)),
     }
 }
