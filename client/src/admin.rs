@@ -22,6 +22,7 @@ mod recovery;
 mod upgrade;
 mod standby;
 mod change_log;
+mod indexes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub use backup::{
 };
 pub use compare::{ComparedReplica, Rebuild, Verdict};
 pub use diagnosis::{Diagnosis, DiagnosisAdmin, Finding, NodeSupport, Severity};
+pub use indexes::IndexInfo;
 pub use jobs::{Job, JobKind};
 pub use operations::{
     Balancer, Balancing, BalancingChange, ClusterOperation, Control, OperationId, OperationKind,
@@ -137,6 +139,8 @@ pub struct KeyspaceState {
     pub change_log: bool,
     /// The name of its ring.
     pub ring: String,
+    /// The names of its indexes. See [`Admin::indexes`] for their definitions.
+    pub indexes: Vec<String>,
 }
 
 /// Size of a replica's state before and after a compaction.
@@ -176,6 +180,7 @@ impl KeyspaceState {
             fence,
             change_log: !keyspace.change_log_off,
             ring: ring.unwrap_or(unnamed).to_owned(),
+            indexes: keyspace.indexes.iter().map(|index| index.name.clone()).collect(),
         })
     }
 }

@@ -144,7 +144,7 @@ pub struct OperationOutcome {
     /// Whether `current` has its version but no value. Either the values exceeded the response
     /// limit, or a late retry found the value outside the keyspace's history.
     pub value_left_out: bool,
-    /// New value of the counter after an applied increment.
+    /// New value of the counter after an applied increment, or the number of an append.
     pub counter: i64,
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{entity, queue_keys, v1};
+use coracle_proto::{append, entity, queue_keys, v1};
 use parking_lot::{Mutex, MutexGuard};
 
 mod moment;
@@ -43,11 +43,21 @@ pub(crate) struct PendingWrite<'a> {
 }
 
 enum WrittenKeys {
-    Listed(Vec<Bytes>),
+    Listed(Vec<Target>),
     /// Keys with keyspaces of their own.
-    Anywhere(Vec<(String, Bytes)>),
+    Anywhere(Vec<(String, Target)>),
     /// Start, end and prefix.
     Range([Bytes; 3]),
+}
+
+/// What one operation writes.
+enum Target {
+    Key(Bytes),
+    /// An append's counter, and any numbered key under its prefix, since the answer may be lost.
+    Append {
+        prefix: Bytes,
+        counter: Bytes,
+    },
 }
 
 impl CacheStore {
@@ -72,15 +82,15 @@ impl CacheStore {
         operation: &Operation,
     ) -> Option<PendingWrite<'_>> {
         let keys = match operation {
-            Operation::Put(put) => WrittenKeys::Listed(vec![put.key.clone()]),
-            Operation::Delete(delete) => WrittenKeys::Listed(vec![delete.key.clone()]),
+            Operation::Put(put) => WrittenKeys::Listed(vec![Target::Key(put.key.clone())]),
+            Operation::Delete(delete) => WrittenKeys::Listed(vec![Target::Key(delete.key.clone())]),
             Operation::Write(write) => {
-                WrittenKeys::Listed(write.operations.iter().map(|part| part.key.clone()).collect())
+                WrittenKeys::Listed(write.operations.iter().map(Target::of).collect())
             }
             Operation::Commit(commit) => {
                 let keys = commit.items.iter().filter_map(|item| match &item.kind {
                     Some(v1::commit_item::Kind::Operation(part)) => {
-                        Some((item.keyspace.clone(), part.key.clone()))
+                        Some((item.keyspace.clone(), Target::of(part)))
                     }
                     _ => None,
                 });
@@ -124,7 +134,8 @@ impl CacheStore {
     }
 
     /// Removes the range of a scan whose version is fixed. A scan also shows which keys are absent,
-    /// so its entries alone would not do. Later reads are at least as new as all its pages.
+    /// so its entries alone would not do. Later reads are at least as new as all its pages. The
+    /// range of a query is its whole keyspace.
     pub(crate) fn observe_scan(&self, scan: &v1::ScanRequest) {
         self.remove_range(&scan.keyspace, [&scan.start, &scan.end, &scan.prefix]);
     }
@@ -152,14 +163,37 @@ impl PendingWrite<'_> {
         match &self.keys {
             WrittenKeys::Listed(keys) => {
                 let (mut table, keyspace) = (self.store.table(), plain_name(&self.keyspace));
-                keys.iter().for_each(|key| table.remove(keyspace, key));
+                keys.iter().for_each(|key| key.remove(&mut table, keyspace));
             }
             WrittenKeys::Anywhere(keys) => {
                 let mut table = self.store.table();
-                keys.iter().for_each(|(keyspace, key)| table.remove(plain_name(keyspace), key));
+                keys.iter()
+                    .for_each(|(keyspace, key)| key.remove(&mut table, plain_name(keyspace)));
             }
             WrittenKeys::Range(bounds) => {
                 self.store.remove_range(&self.keyspace, bounds.each_ref())
+            }
+        }
+    }
+}
+
+impl Target {
+    fn of(operation: &v1::Operation) -> Target {
+        match &operation.kind {
+            Some(v1::operation::Kind::Append(append)) => {
+                Target::Append { prefix: operation.key.clone(), counter: append.counter.clone() }
+            }
+            _ => Target::Key(operation.key.clone()),
+        }
+    }
+
+    fn remove(&self, table: &mut Table, keyspace: &str) {
+        match self {
+            Target::Key(key) => table.remove(keyspace, key),
+            Target::Append { prefix, counter } => {
+                table.remove(keyspace, counter);
+                let [start, end] = [0, u64::MAX].map(|number| append::key(prefix, number));
+                table.remove_range(keyspace, &start, Some(&end));
             }
         }
     }

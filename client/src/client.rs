@@ -13,9 +13,12 @@ use crate::admin::Admin;
 use crate::cache_store::CacheStats;
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
+use crate::index::{CreateIndex, Index, IndexInfo};
 use crate::map_watcher::KnownCluster;
 use crate::range::DeleteRange;
-use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch};
+use crate::request::{
+    Append, Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch,
+};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, SessionMark};
 use crate::snapshot::{Reach, Snapshot};
@@ -187,6 +190,16 @@ impl Client {
         self.default.increment(key, by)
     }
 
+    /// See [`Keyspace::append`].
+    pub fn append(
+        &self,
+        prefix: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        counter: impl Into<Bytes>,
+    ) -> Append {
+        self.default.append(prefix, value, counter)
+    }
+
     /// See [`Keyspace::batch`].
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         self.default.batch(operations)
@@ -200,6 +213,30 @@ impl Client {
     /// See [`Keyspace::scan`].
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         self.default.scan(range)
+    }
+
+    /// See [`Keyspace::create_index`].
+    pub fn create_index<F: Into<String>>(
+        &self,
+        name: impl Into<String>,
+        fields: impl IntoIterator<Item = F>,
+    ) -> CreateIndex {
+        self.default.create_index(name, fields)
+    }
+
+    /// See [`Keyspace::indexes`].
+    pub async fn indexes(&self) -> Result<Vec<IndexInfo>, Error> {
+        self.default.indexes().await
+    }
+
+    /// See [`Keyspace::drop_index`].
+    pub async fn drop_index(&self, name: &str) -> Result<bool, Error> {
+        self.default.drop_index(name).await
+    }
+
+    /// See [`Keyspace::index`].
+    pub fn index(&self, name: impl Into<String>) -> Index {
+        self.default.index(name)
     }
 
     /// See [`Keyspace::watch`].
@@ -286,6 +323,22 @@ impl Keyspace {
         Increment::new(self.context.clone(), key.into(), by)
     }
 
+    /// Adds 1 to `counter`, and stores `value` under `prefix` followed by the sum in 20 digits:
+    /// `append("general/msg/", body, "general/last")`. Yields [`Appended`](crate::Appended). The
+    /// numbers have no gaps, and rise in the order of the commits.
+    ///
+    /// Fails with [`ErrorKind::CrossEntity`] unless the prefix includes the counter's whole entity.
+    /// It never overwrites: if the numbered key exists, it fails with
+    /// [`ErrorKind::ConditionFailed`].
+    pub fn append(
+        &self,
+        prefix: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        counter: impl Into<Bytes>,
+    ) -> Append {
+        Append::new(self.context.clone(), Operation::append(prefix, value, counter))
+    }
+
     /// Applies operations on any keys and keyspaces atomically, or none if a condition fails.
     /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs and limits.
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
@@ -308,6 +361,35 @@ impl Keyspace {
     /// Reads a range in key order at one version: `scan("a".."b")`, `scan(..).prefix("user/")`.
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         Scan::new(self.context.clone(), range)
+    }
+
+    /// Declares an index, and waits until it is filled, while writes go on. Each of its one to four
+    /// fields is a member of a JSON value (`$.a.b`), a part of the key (`key[2]`), or `entity`.
+    /// A key that lacks a field is not in the index. A keyspace has at most eight.
+    ///
+    /// A program may repeat the call at every start. Another definition under the same name fails
+    /// with [`ErrorKind::Conflict`].
+    pub fn create_index<F: Into<String>>(
+        &self,
+        name: impl Into<String>,
+        fields: impl IntoIterator<Item = F>,
+    ) -> CreateIndex {
+        CreateIndex::new(self.index(name), fields.into_iter().map(Into::into).collect())
+    }
+
+    /// Lists the keyspace's indexes, and how far each is filled.
+    pub async fn indexes(&self) -> Result<Vec<IndexInfo>, Error> {
+        self.client().admin().indexes(self.name()).await
+    }
+
+    /// Removes an index, but no key. Returns false if there was none of this name.
+    pub async fn drop_index(&self, name: &str) -> Result<bool, Error> {
+        self.client().admin().drop_index(self.name(), name).await
+    }
+
+    /// Returns the handle for an index's queries: `index("by-author").scan("ada").reverse()`.
+    pub fn index(&self, name: impl Into<String>) -> Index {
+        Index::new(self.context.clone(), name.into(), None)
     }
 
     /// Streams the changes of a range: `watch("a".."b")`, `watch(..).prefix("user/42/")`.

@@ -27,9 +27,10 @@ pub enum ErrorKind {
     InvalidArgument,
     /// The request exceeds a limit, which the message names.
     TooLarge,
-    /// The range of an atomic delete, or of a scan in a transaction, spans several entities.
+    /// The range of an atomic delete or of a scan in a transaction spans several entities, or the
+    /// keys of an append do.
     CrossEntity,
-    /// No such keyspace, shard or node.
+    /// No such keyspace, index, shard or node.
     NotFound,
     /// The object already exists, or has changed since it was read.
     Conflict,
@@ -72,8 +73,11 @@ pub enum ErrorKind {
     /// The message names the keys or the shard. Nothing was written.
     TransactionConflict,
     /// A condition that the caller gave to a transaction, such as a lock's guard or the bounds of
-    /// an increment, is false. The message names its key. Nothing was written.
+    /// an increment, is false, or an append's counter is behind its keys. The message names the
+    /// key. Nothing was written.
     ConditionFailed,
+    /// The index is still being filled, or was at the version of the query.
+    IndexNotFilled,
 }
 
 /// The contents of an error.
@@ -143,6 +147,17 @@ impl Error {
         Error::from_fault(fault, 1, is_write)
     }
 
+    /// Creates the error of an append whose numbered key exists.
+    pub(crate) fn counter_behind(prefix: &[u8], counter: &Bytes) -> Error {
+        let message = format!(
+            "the counter \"{}\" is behind the keys under \"{}\", so nothing was written: set it to \
+             their highest number",
+            counter.escape_ascii(),
+            prefix.escape_ascii()
+        );
+        Error::unsent(ErrorKind::ConditionFailed, message).with_key(Some(counter.clone()))
+    }
+
     /// Names the key that has caused the error.
     pub(crate) fn with_key(self, key: Option<Bytes>) -> Error {
         Error::new(ErrorInner { key, ..ErrorInner::clone(&self.0) })
@@ -197,12 +212,13 @@ impl Error {
                 | ErrorKind::TimedOut
                 | ErrorKind::RateLimited
                 | ErrorKind::TransactionConflict
+                | ErrorKind::IndexNotFilled
         );
         is_transient && self.0.outcome == Outcome::NotApplied
     }
 
-    /// Returns the key of a transaction's first false condition, or of a lone increment that a
-    /// node has refused as invalid.
+    /// Returns the key of a transaction's first false condition, of a counter that is behind its
+    /// appends, or of a lone increment that a node has refused as invalid.
     pub fn key(&self) -> Option<&Bytes> {
         self.0.key.as_ref()
     }
@@ -269,9 +285,11 @@ impl ErrorKind {
             Reason::InvalidArgument | Reason::CrossRing => ErrorKind::InvalidArgument,
             Reason::TooLarge => ErrorKind::TooLarge,
             Reason::CrossEntity => ErrorKind::CrossEntity,
-            Reason::UnknownKeyspace | Reason::UnknownShard | Reason::UnknownNode => {
-                ErrorKind::NotFound
-            }
+            Reason::UnknownKeyspace
+            | Reason::UnknownShard
+            | Reason::UnknownNode
+            | Reason::IndexNotFound => ErrorKind::NotFound,
+            Reason::IndexNotFilled => ErrorKind::IndexNotFilled,
             Reason::KeyspaceExists | Reason::Conflict | Reason::AlreadyInitialized => {
                 ErrorKind::Conflict
             }

@@ -43,6 +43,7 @@ pub mod request;
 mod any_node;
 mod resume;
 pub mod scan;
+pub mod index;
 pub mod range;
 mod snapshot;
 pub mod watch;
@@ -61,16 +62,18 @@ pub use answer::{
 };
 pub use cache_store::CacheStats;
 pub use client::{Builder, Client, Keyspace};
+pub use coracle_proto::key_parts::{Part as KeyPart, join as key, split as split_key};
 pub use coracle_proto::trace_context::TraceContext;
 pub use credentials::{Credentials, Token};
 pub use election::{Election, Leadership};
 pub use error::{Error, ErrorKind, Outcome};
+pub use index::{FieldValue, Index, IndexInfo};
 pub use lock::{Lock, NamedLock};
 pub use map_watcher::KnownCluster;
 pub use pipeline::WhenFull;
 pub use queue::{Queue, Task};
 pub use range::{DeleteProgress, DeletedRange};
-pub use request::{Counted, Operation, Replaced};
+pub use request::{Appended, Counted, Operation, Replaced};
 pub use scan::{Listing, Page, Pages, ScanStream};
 pub use session::{Consistency, RequestId, SessionMark};
 pub use snapshot::Snapshot;
@@ -79,3 +82,11 @@ pub use subscription::Subscription;
 pub use topology::{ClusterMap, EntityRule, NodeId, ShardId};
 pub use transaction::{Transact, Transaction};
 pub use watch::{Change, Event, WatchStream};
+
+/// Builds a key from texts and numbers, as [`key()`] does: `key!("general", "msg", 17)`.
+#[macro_export]
+macro_rules! key {
+    ($($part:expr),+ $(,)?) => {
+        $crate::key([$($crate::KeyPart::from($part)),+])
+    };
+}

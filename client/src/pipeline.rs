@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use coracle_proto::features;
 use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX, PIPELINE_WINDOW_HEADER};
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::trace_context::TraceContext;
@@ -204,7 +205,7 @@ impl Pipeline {
         let request = PipelineRequest {
             id,
             timeout_ms,
-            needs: 0,
+            needs: needs_of(&operation),
             keyspace_id: 0,
             trace_context: trace.map(TraceContext::encode).unwrap_or_default(),
             operation: Some(operation),
@@ -234,6 +235,18 @@ impl Pipeline {
         let (state, stop) = (Arc::<Mutex<StreamState>>::default(), self.stop.token().child_token());
         self.tracker.spawn(run(self.inner.clone(), state.clone(), stop.clone()));
         Arc::new(OpenStream { state, _stop: stop.drop_guard() })
+    }
+}
+
+/// Returns the features without which a node would ignore a part of the operation.
+fn needs_of(operation: &Operation) -> u64 {
+    match operation {
+        Operation::Put(put) => features::of_put(put),
+        Operation::Write(write) => {
+            write.operations.iter().fold(0, |needs, part| needs | features::of_operation(part))
+        }
+        Operation::Commit(commit) => features::of_commit(&commit.items),
+        _ => 0,
     }
 }
 

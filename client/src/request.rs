@@ -17,11 +17,13 @@ use crate::error::Error;
 use crate::mark::WriteMark;
 use crate::session::Consistency;
 
+mod append;
 mod batch;
 mod multi_get;
 mod operation;
 mod small;
 
+pub use append::{Append, Appended};
 pub use batch::Batch;
 pub use multi_get::MultiGet;
 pub(crate) use multi_get::batch_get;
@@ -207,13 +209,15 @@ pub struct Put<C = Always> {
     key: Bytes,
     value: Bytes,
     ttl: Option<Duration>,
+    expires_at_ms: u64,
     keeps_ttl: bool,
     condition: C,
 }
 
 impl Put {
     pub(crate) fn new(context: CallContext, key: Bytes, value: Bytes) -> Put {
-        Put { context, key, value, ttl: None, keeps_ttl: false, condition: Always(()) }
+        let condition = Always(());
+        Put { context, key, value, ttl: None, expires_at_ms: 0, keeps_ttl: false, condition }
     }
 
     /// Writes only if the key is absent or expired.
@@ -237,8 +241,8 @@ impl Put {
     }
 
     fn when(self, condition: v1::condition::Kind) -> Put<When> {
-        let Put { context, key, value, ttl, keeps_ttl, .. } = self;
-        Put { context, key, value, ttl, keeps_ttl, condition: When(condition) }
+        let Put { context, key, value, ttl, expires_at_ms, keeps_ttl, .. } = self;
+        Put { context, key, value, ttl, expires_at_ms, keeps_ttl, condition: When(condition) }
     }
 }
 
@@ -246,6 +250,14 @@ impl<C> Put<C> {
     /// Sets the TTL, counted from the write's version and rounded up to a millisecond.
     pub fn ttl(mut self, ttl: Duration) -> Put<C> {
         self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the expiry in milliseconds since 1970, instead of a TTL. It takes another entry's
+    /// [`expires_at_ms`](Entry::expires_at_ms) as it is, so `None` and 0 set none. With a time that
+    /// has passed, the key is absent. One that looks like seconds is refused.
+    pub fn expires_at_ms(mut self, at: impl Into<Option<u64>>) -> Put<C> {
+        self.expires_at_ms = at.into().unwrap_or(0);
         self
     }
 
@@ -264,6 +276,7 @@ impl<C> Put<C> {
             key: self.key.clone(),
             value: self.value,
             ttl_ms: ttl_ms(self.ttl)?,
+            expires_at_ms: self.expires_at_ms,
             condition: condition.map(|kind| v1::Condition { kind: Some(kind) }),
             ..Default::default()
         };
@@ -380,11 +393,13 @@ pub struct Increment {
     context: CallContext,
     operation: Operation,
     ttl: Option<Duration>,
+    expires_at_ms: Option<u64>,
 }
 
 impl Increment {
     pub(crate) fn new(context: CallContext, key: Bytes, by: i64) -> Increment {
-        Increment { context, operation: Operation::increment(key, by), ttl: None }
+        let operation = Operation::increment(key, by);
+        Increment { context, operation, ttl: None, expires_at_ms: None }
     }
 
     /// Removes the counter's expiry.
@@ -401,6 +416,12 @@ impl Increment {
     /// stays without one.
     pub fn ttl(self, ttl: Duration) -> Increment {
         Increment { operation: self.operation.ttl(ttl), ttl: Some(ttl), ..self }
+    }
+
+    /// Like [`Increment::ttl`], with a time as for [`Put::expires_at_ms`].
+    pub fn expires_at_ms(self, at: impl Into<Option<u64>>) -> Increment {
+        let expires_at_ms = at.into().filter(|at| *at != 0);
+        Increment { operation: self.operation.expires_at_ms(expires_at_ms), expires_at_ms, ..self }
     }
 
     /// Sets the call's timeout, retries included.

@@ -83,6 +83,8 @@ impl Failure {
             | Reason::KeyspaceExists
             | Reason::UnknownShard
             | Reason::UnknownNode
+            | Reason::IndexNotFound
+            | Reason::IndexNotFilled
             | Reason::VersionGone
             | Reason::Conflict
             | Reason::TransactionAborted

@@ -1,5 +1,5 @@
-//! Streams a range as keys or pages, without gaps or duplicates. The serving node merges the
-//! shards; `resume` handles failures.
+//! Streams a range or an index's query as keys or pages, without gaps or duplicates. The serving
+//! node merges the shards; `resume` handles failures.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::{limits, v1};
+use coracle_proto::{features, limits, v1};
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 use tonic::{Response, Status, Streaming};
@@ -24,9 +24,11 @@ use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Reading, Resumable, ResumingCall};
 
 mod list;
+mod query;
 mod renewal;
 
 pub use list::Listing;
+pub use query::{FieldValue, FieldValues};
 use renewal::Renewal;
 
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
@@ -62,6 +64,8 @@ impl KeyRange for RangeFull {
 /// Builder of a scan, which reads a range in key order at one version across all shards. A scan
 /// sees every write acknowledged before it began. It keeps its version while its reader goes on,
 /// and through pauses of up to five minutes.
+///
+/// A scan of an [index](crate::Index) has the order of that index instead.
 #[must_use = "a scan begins when its stream is polled"]
 pub struct Scan {
     context: CallContext,
@@ -114,7 +118,7 @@ impl Scan {
         self
     }
 
-    /// Scans in descending key order.
+    /// Scans in descending order.
     pub fn reverse(mut self) -> Scan {
         self.request.reverse = true;
         self
@@ -145,7 +149,7 @@ impl Scan {
         self
     }
 
-    /// Resumes after a page of an earlier scan with the same range, limit and direction.
+    /// Resumes after a page of an earlier scan with the same range or query, limit and direction.
     pub fn resume(mut self, resume_token: impl Into<Bytes>) -> Scan {
         self.request.resume_token = resume_token.into();
         self
@@ -184,19 +188,32 @@ impl Scan {
     }
 
     fn open(self, reading: Option<Reading>) -> Pages {
-        let driver = self.context.driver.clone();
-        let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
-        let timeout = timeout.min(TIMEOUT_MAX);
-        let cache = driver.cache.clone();
-        let renewal = Renewal::new(driver.clone(), &self.request);
-        let pages = ResumingCall::new(driver, timeout, self.request);
-        let mut pager = Pager { pages, checked: false, cache };
-        (pager.pages.done, pager.pages.reading) = (self.is_empty, reading);
-        let pages = try_unfold(pager, |mut pager| async move {
+        let renewal = Renewal::new(self.context.driver.clone(), &self.request);
+        let pages = try_unfold(self.pager(reading), |mut pager| async move {
             let page = pager.next_page().await?;
-            Ok(page.map(|page| (page, pager)))
+            Ok(page.map(|page| (Page::from_wire(page), pager)))
         });
         Pages { pages: Box::pin(pages), renewal }
+    }
+
+    fn pager(self, reading: Option<Reading>) -> Pager {
+        let driver = self.context.driver;
+        let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
+        let cache = driver.cache.clone();
+        let mut pages = ResumingCall::new(driver, timeout.min(TIMEOUT_MAX), self.request);
+        (pages.done, pages.reading) = (self.is_empty, reading);
+        Pager { pages, checked: false, cache }
+    }
+}
+
+impl Page {
+    fn from_wire(page: v1::ScanResponse) -> Page {
+        Page {
+            entries: page.entries.into_iter().map(KeyValue::from_wire).collect(),
+            version: Version(page.version),
+            resume_token: page.resume_token,
+            is_last: page.done,
+        }
     }
 }
 
@@ -258,8 +275,13 @@ struct Pager {
 
 impl Pager {
     /// Returns the next page, or `None` at the end.
-    async fn next_page(&mut self) -> Result<Option<Page>, Error> {
+    async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
         if !self.checked {
+            if self.pages.request.index.as_ref().is_some_and(|query| query.name.is_empty()) {
+                return Err(Error::invalid(
+                    "values and bounds of fields need an index's name: begin with index(NAME)",
+                ));
+            }
             limits::check_scan(&self.pages.request)?;
             // On the wire 0 would mean the newest.
             let is_zero =
@@ -276,12 +298,7 @@ impl Pager {
                 cache.observe_scan(&self.pages.request);
             }
         }
-        Ok(page.map(|page| Page {
-            entries: page.entries.into_iter().map(KeyValue::from_wire).collect(),
-            version: Version(page.version),
-            resume_token: page.resume_token,
-            is_last: page.done,
-        }))
+        Ok(page)
     }
 }
 
@@ -292,9 +309,13 @@ impl Resumable for v1::ScanRequest {
     const EFFECT: Effect = Effect::Read;
 
     async fn open(
-        request: tonic::Request<Self>,
+        mut request: tonic::Request<Self>,
         connection: &Connection,
     ) -> Result<Response<Streaming<v1::ScanResponse>>, Status> {
+        // A node without the feature would answer with all keys.
+        if request.get_ref().index.is_some() {
+            request.metadata_mut().insert(features::HEADER, features::INDEX_QUERY.into());
+        }
         connection.scans().scan(request).await
     }
 

@@ -12,6 +12,7 @@ use crate::any_node::AnyNode;
 use crate::attempts::Effect;
 use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
+use crate::index::Index;
 use crate::pipeline::Pipeline;
 use crate::request::{CallContext, Get, MultiGet};
 use crate::route::RouteTable;
@@ -88,6 +89,12 @@ impl Snapshot {
     /// Reads a range. See [`Keyspace::scan`](crate::Keyspace::scan).
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         Scan::new(self.context.clone(), range).at(self.version)
+    }
+
+    /// Queries an index that was filled at this version. See
+    /// [`Keyspace::index`](crate::Keyspace::index).
+    pub fn index(&self, name: impl Into<String>) -> Index {
+        Index::new(self.context.clone(), name.into(), Some(self.version))
     }
 }
 

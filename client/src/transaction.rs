@@ -16,12 +16,14 @@ use crate::error::{Error, ErrorKind};
 use crate::request::{Batch, CallContext};
 use crate::turns::{Place, Turn};
 
+mod appends;
 mod footprint;
 mod key_writes;
 mod range_read;
 mod reader;
 mod run;
 
+pub use appends::AppendNumber;
 use footprint::{Footprint, Spoiled, listed};
 pub use range_read::RangeRead;
 use reader::Reader;
@@ -66,6 +68,8 @@ pub struct Transact {
     contended: BTreeSet<String>,
     /// The turns of the keys that an earlier run failed to write.
     turns: Vec<Turn>,
+    /// The numbers of the committed run's appends.
+    appended: Vec<u64>,
 }
 
 /// How the caller ends a run.
@@ -143,6 +147,7 @@ impl Keyspace {
             version_min: 0,
             contended: BTreeSet::new(),
             turns: Vec::new(),
+            appended: Vec::new(),
         }
     }
 }
@@ -197,7 +202,7 @@ impl Transact {
     ///   another;
     /// - [`ErrorKind::Unavailable`] instead, if a shard has not answered the last run's commit;
     /// - [`ErrorKind::ConditionFailed`] if a condition or bound given to [`Transaction::apply`]
-    ///   does not hold;
+    ///   does not hold, or an append's counter is behind its keys;
     /// - [`ErrorKind::InvalidArgument`] with the reason `CROSS_RING`, if the run writes and has
     ///   used keyspaces of several rings;
     /// - the first error of a call on the handle, such as [`ErrorKind::TooLarge`];
@@ -205,6 +210,11 @@ impl Transact {
     ///   error can have an unknown [outcome](Error::outcome). So has a dropped future.
     pub async fn finish(&mut self, ending: Ending) -> Result<Finished, Error> {
         self.finish_boxed(ending).await
+    }
+
+    /// Returns the numbers of the committed run's appends, in their order. Empty before the commit.
+    pub fn appended(&self) -> &[u64] {
+        &self.appended
     }
 
     fn finish_boxed(&mut self, ending: Ending) -> BoxFuture<'_, Result<Finished, Error>> {
@@ -228,7 +238,11 @@ impl Transact {
             Ok(footprint) => commit(reader, footprint).await,
         };
         let unanswered = match committed {
-            Ok(version) => return Ok(Finished::Done(version)),
+            Ok(version) => {
+                let numbers = footprint.unwrap_or_default().appends.numbers;
+                self.appended = numbers.get().cloned().unwrap_or_default();
+                return Ok(Finished::Done(version));
+            }
             Err(Spoiled::Failed(error)) => return Err(error),
             Err(Spoiled::Unanswered(error)) => Some(error),
             Err(Spoiled::Changed { names, version }) => {
@@ -313,6 +327,7 @@ async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version
         Ok((response, failed_at)) => {
             let outcome = BatchOutcome::from_wire(response);
             if let Some(version) = outcome.applied {
+                footprint.record_numbers(&outcome.results);
                 return Ok(footprint.has_writes().then_some(version));
             }
             footprint.refusal(&outcome.results, failed_at)

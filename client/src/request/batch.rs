@@ -39,6 +39,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// locks all entities but its home meanwhile. The client learns which entities are busy, and makes
 /// one of them the home. Without any, the home is the first queue pushed to, or the first entity.
 ///
+/// The entity of an [append](Operation::append) is always the home. If its counter is behind its
+/// keys, and no condition is reported false, the batch fails with [`ErrorKind::ConditionFailed`].
+///
 /// An aborted batch is repeated until the timeout. It then fails with
 /// [`ErrorKind::TransactionConflict`], or with [`ErrorKind::Unavailable`] if a shard has not
 /// answered the last attempt.
@@ -56,7 +59,7 @@ pub struct Batch {
 
 /// How the items of a batch are sent under one request id.
 struct Plan {
-    /// The number of entities; 1 for a batch for one shard, which need not count them.
+    /// The number of entities; 1 for a batch for one shard that need not count them.
     entities: usize,
     /// The item that moves to the front.
     home: usize,
@@ -121,7 +124,7 @@ impl Batch {
                     Box::pin(driver.refresh_map(deadline)).await;
                     return Err(error);
                 }
-                result => return result.map(|(response, _)| response),
+                result => return result.and_then(|(response, _)| self.check_appends(response)),
             };
             // An attempt that the timeout cuts short has an unknown outcome, so leave it room.
             if Instant::now() + pause + began.elapsed() * 2 >= deadline {
@@ -129,6 +132,20 @@ impl Batch {
             }
             sleep(pause.mul_f64(driver.watcher.random())).await;
             pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Turns the refusal of an append into an error, since a caller who has set no condition would
+    /// not look for it.
+    fn check_appends(&self, response: v1::WriteResponse) -> Result<v1::WriteResponse, Error> {
+        let results = self.operations.iter().zip(&response.results);
+        let failed: Option<Vec<_>> = results
+            .filter(|(_, result)| result.condition_failed)
+            .map(|(operation, _)| Some((&operation.wire.key, operation.append_counter()?)))
+            .collect();
+        match failed.as_deref() {
+            Some([(prefix, counter), ..]) => Err(Error::counter_behind(prefix, counter)),
+            _ => Ok(response),
         }
     }
 
@@ -259,7 +276,8 @@ impl Batch {
         // of a push, so its place changes nothing else.
         let push = self.operations.iter().position(|operation| operation.push_delay.is_some());
         let plain = Plan { entities: 1, home: push.unwrap_or(0), hashes: Vec::new() };
-        if self.one_shard || items.len() == 1 {
+        let append = self.operations.iter().position(|it| it.append_counter().is_some());
+        if (self.one_shard && append.is_none()) || items.len() == 1 {
             return Ok(plain);
         }
         let (mut distinct, mut entities) = (BTreeSet::new(), Vec::with_capacity(items.len()));
@@ -286,7 +304,12 @@ impl Batch {
             let kind = self.operations.get(item).and_then(|operation| operation.wire.kind.as_ref());
             !matches!(kind, None | Some(Kind::Check(_) | Kind::Get(_)))
         };
-        let home = driver.busy.home(&entities, writes).unwrap_or(plain.home);
+        let home = match append {
+            // Moving the entity's first item keeps the order of the operations on its counter.
+            Some(append) => entities.iter().position(|entity| *entity == entities[append]),
+            None => driver.busy.home(&entities, writes),
+        };
+        let home = home.unwrap_or(plain.home);
         entities[..=home].rotate_right(1);
         let hashes = entities.iter().map(Entity::hashed).collect();
         Ok(Plan { entities: distinct.len(), home, hashes })
@@ -300,8 +323,10 @@ impl Batch {
         deadline: Instant,
     ) -> Result<(String, v1::Operation), Error> {
         let body = match (&push.wire.kind, &push.wire.condition, &push.keyspace) {
-            (Some(Kind::Put(put)), None, None) if put.ttl_ms == 0 => put.value.clone(),
-            _ => return Err(Error::invalid("a push takes no condition, ttl or keyspace")),
+            (Some(Kind::Put(put)), None, None) if put.ttl_ms == 0 && put.expires_at_ms == 0 => {
+                put.value.clone()
+            }
+            _ => return Err(Error::invalid("a push takes no condition, ttl, expiry or keyspace")),
         };
         let name = String::from_utf8_lossy(&push.wire.key);
         queue_keys::check_name("queue", &name, NAME_MAX).map_err(Error::of_check)?;

@@ -27,13 +27,13 @@ pub struct Operation {
 impl Operation {
     /// Writes a value.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
+        let put = v1::PutOperation { value: value.into(), ..Default::default() };
         Operation::of(key, v1::operation::Kind::Put(put))
     }
 
     /// Writes a value. See [`Put::keep_ttl`](super::Put::keep_ttl).
     pub fn put_keep_ttl(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
+        let put = v1::PutOperation { value: value.into(), ..Default::default() };
         Operation::of(key, v1::operation::Kind::PutKeepTtl(put))
     }
 
@@ -41,7 +41,8 @@ impl Operation {
     /// batch holds at most four. See [`Keyspace::touch`](crate::Keyspace::touch).
     pub fn touch(key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Operation {
         let ttl_ms = ttl_ms(ttl.into()).unwrap_or(u64::MAX);
-        Operation::of(key, v1::operation::Kind::Touch(v1::TouchOperation { ttl_ms }))
+        let touch = v1::TouchOperation { ttl_ms, expires_at_ms: 0 };
+        Operation::of(key, v1::operation::Kind::Touch(touch))
     }
 
     /// Returns the key's entry from before the batch, in
@@ -59,8 +60,22 @@ impl Operation {
     /// Adds to a decimal counter; an absent key counts as 0. The key keeps its TTL, unless
     /// [`Operation::clear_ttl`] follows.
     pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
-        let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
+        let increment = v1::IncrementKeepTtlOperation { by, ..Default::default() };
         Operation::of(key, v1::operation::Kind::IncrementKeepTtl(increment))
+    }
+
+    /// Stores a value under the next number of a counter, as
+    /// [`Keyspace::append`](crate::Keyspace::append) does, and returns that number in
+    /// [`counter`](crate::OperationOutcome::counter). It takes no condition. All appends of a batch
+    /// must lie in one entity.
+    pub fn append(
+        prefix: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        counter: impl Into<Bytes>,
+    ) -> Operation {
+        let (counter, value) = (counter.into(), value.into());
+        let append = v1::AppendOperation { counter, value, ..Default::default() };
+        Operation::of(prefix, v1::operation::Kind::Append(append))
     }
 
     /// Checks a condition without writing.
@@ -90,21 +105,26 @@ impl Operation {
         Operation { keyspace: Some(Arc::from(name)), ..self }
     }
 
-    /// Sets the TTL of a put or touch. For an increment see
+    /// Sets the TTL of a put, touch or append. For an increment see
     /// [`Increment::ttl`](super::Increment::ttl). Other operations ignore it.
     pub fn ttl(self, ttl: Duration) -> Operation {
         // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
         // the limit check when the batch is sent.
         let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
         let mut operation = self.keep_ttl();
-        match &mut operation.wire.kind {
-            Some(v1::operation::Kind::Put(put) | v1::operation::Kind::PutKeepTtl(put)) => {
-                put.ttl_ms = ttl_ms
-            }
-            Some(v1::operation::Kind::Touch(touch)) => touch.ttl_ms = ttl_ms,
-            Some(v1::operation::Kind::IncrementWithin(increment)) => increment.ttl_ms = ttl_ms,
-            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
-            _ => {}
+        if let Some((own_ttl_ms, _)) = operation.lifetime() {
+            *own_ttl_ms = ttl_ms;
+        }
+        operation
+    }
+
+    /// Like [`Operation::ttl`], with a time as for
+    /// [`Put::expires_at_ms`](super::Put::expires_at_ms).
+    pub fn expires_at_ms(self, at: impl Into<Option<u64>>) -> Operation {
+        let at = at.into().unwrap_or(0);
+        let mut operation = if at == 0 { self } else { self.keep_ttl() };
+        if let Some((_, expires_at_ms)) = operation.lifetime() {
+            *expires_at_ms = at;
         }
         operation
     }
@@ -123,7 +143,7 @@ impl Operation {
         if let Some(v1::operation::Kind::IncrementClearTtl(v1::IncrementOperation { by })) =
             self.wire.kind
         {
-            let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
+            let increment = v1::IncrementKeepTtlOperation { by, ..Default::default() };
             self.wire.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
         }
         self
@@ -134,9 +154,9 @@ impl Operation {
     pub fn within(self, bounds: impl RangeBounds<i64>) -> Operation {
         use v1::operation::Kind::{IncrementKeepTtl, IncrementWithin};
         let mut operation = self.keep_ttl();
-        let (by, ttl_ms) = match &operation.wire.kind {
-            Some(IncrementKeepTtl(increment)) => (increment.by, increment.ttl_ms),
-            Some(IncrementWithin(increment)) => (increment.by, increment.ttl_ms),
+        let (by, ttl_ms, expires_at_ms) = match &operation.wire.kind {
+            Some(IncrementKeepTtl(it)) => (it.by, it.ttl_ms, it.expires_at_ms),
+            Some(IncrementWithin(it)) => (it.by, it.ttl_ms, it.expires_at_ms),
             _ => return operation,
         };
         let inclusive = |bound: Bound<&i64>, inward: i64, unbounded: i64| match bound {
@@ -148,7 +168,8 @@ impl Operation {
         let max = inclusive(bounds.end_bound(), -1, i64::MAX);
         // A range that excludes every number stays empty, so that the node refuses it.
         let (min, max) = min.zip(max).unwrap_or((1, 0));
-        let increment = v1::IncrementWithinOperation { by, ttl_ms, min: Some(min), max: Some(max) };
+        let (min, max) = (Some(min), Some(max));
+        let increment = v1::IncrementWithinOperation { by, ttl_ms, min, max, expires_at_ms };
         operation.wire.kind = Some(IncrementWithin(increment));
         operation
     }
@@ -187,6 +208,27 @@ impl Operation {
 
     pub(crate) fn from_wire(wire: v1::Operation) -> Operation {
         Operation { wire, keyspace: None, push_delay: None, pushed_from: None }
+    }
+
+    /// Returns the counter of an append.
+    pub(crate) fn append_counter(&self) -> Option<&Bytes> {
+        match &self.wire.kind {
+            Some(v1::operation::Kind::Append(append)) => Some(&append.counter),
+            _ => None,
+        }
+    }
+
+    /// Returns the TTL and the expiry of a write that takes them.
+    fn lifetime(&mut self) -> Option<(&mut u64, &mut u64)> {
+        use v1::operation::Kind;
+        Some(match self.wire.kind.as_mut()? {
+            Kind::Put(it) | Kind::PutKeepTtl(it) => (&mut it.ttl_ms, &mut it.expires_at_ms),
+            Kind::Touch(it) => (&mut it.ttl_ms, &mut it.expires_at_ms),
+            Kind::IncrementWithin(it) => (&mut it.ttl_ms, &mut it.expires_at_ms),
+            Kind::IncrementKeepTtl(it) => (&mut it.ttl_ms, &mut it.expires_at_ms),
+            Kind::Append(it) => (&mut it.ttl_ms, &mut it.expires_at_ms),
+            _ => return None,
+        })
     }
 
     fn when(mut self, condition: v1::condition::Kind) -> Operation {

@@ -38,13 +38,18 @@ pub struct Counted {
 #[must_use = "a call does nothing unless awaited"]
 pub struct Touch {
     context: CallContext,
-    key: Bytes,
+    operation: Operation,
     ttl: Option<Duration>,
 }
 
 impl Touch {
     pub(crate) fn new(context: CallContext, key: Bytes, ttl: Option<Duration>) -> Touch {
-        Touch { context, key, ttl }
+        Touch { context, operation: Operation::touch(key, ttl), ttl }
+    }
+
+    /// Sets the expiry of a touch whose TTL is `None`. See [`Put::expires_at_ms`].
+    pub fn expires_at_ms(self, at: impl Into<Option<u64>>) -> Touch {
+        Touch { operation: self.operation.expires_at_ms(at), ..self }
     }
 
     /// Sets the call's timeout, retries included.
@@ -62,15 +67,14 @@ impl IntoFuture for Touch {
         Box::pin(async move {
             // Reports a zero TTL as such, not as a broken limit.
             ttl_ms(self.ttl)?;
-            let touch = Operation::touch(self.key, self.ttl);
-            Ok(written(&Batch::new(self.context, [touch]).send().await?))
+            Ok(written(&Batch::new(self.context, [self.operation]).send().await?))
         })
     }
 }
 
 impl<C> Put<C> {
-    /// Keeps the expiry of a key that exists, or leaves it without one. [`Put::ttl`] then applies
-    /// only to a key that was absent or expired.
+    /// Keeps the expiry of a key that exists, or leaves it without one. [`Put::ttl`] and
+    /// [`Put::expires_at_ms`] then apply only to a key that was absent or expired.
     pub fn keep_ttl(mut self) -> Put<C> {
         self.keeps_ttl = true;
         self
@@ -89,7 +93,8 @@ impl<C> Put<C> {
         self,
         condition: Option<Condition>,
     ) -> Result<(CallContext, Operation), Error> {
-        let put = v1::PutOperation { value: self.value, ttl_ms: ttl_ms(self.ttl)? };
+        let (ttl_ms, expires_at_ms) = (ttl_ms(self.ttl)?, self.expires_at_ms);
+        let put = v1::PutOperation { value: self.value, ttl_ms, expires_at_ms };
         let kind = match self.keeps_ttl {
             true => v1::operation::Kind::PutKeepTtl(put),
             false => v1::operation::Kind::Put(put),
@@ -146,15 +151,18 @@ impl Increment {
     /// Like [`Increment::within`], and returns the key's expiry whether it adds or not, so that a
     /// rate limiter takes one call. The bounds `..` allow any sum.
     ///
-    /// A counter that exists without an expiry gets the [`Increment::ttl`] too, by a second write.
-    /// So a limit ends even if something else has created its key.
+    /// A counter that exists without an expiry gets the [`Increment::ttl`] or
+    /// [`Increment::expires_at_ms`] too, by a second write. So a limit ends even if something else
+    /// has created its key.
     pub fn try_within(self, bounds: impl RangeBounds<i64>) -> Pending<Counted> {
         let (context, key, ttl) = (self.context.clone(), self.operation.wire.key.clone(), self.ttl);
+        let at = self.expires_at_ms;
         let adding = self.add_within(bounds);
         Box::pin(async move {
             let (mut counted, version) = adding.await?;
-            if let (None, Some(ttl), Some(version)) = (counted.expires_at_ms, ttl, version) {
-                counted.expires_at_ms = expire(context, key, version, ttl).await;
+            let lacks_expiry = counted.expires_at_ms.is_none() && (ttl.is_some() || at.is_some());
+            if let Some(version) = version.filter(|_| lacks_expiry) {
+                counted.expires_at_ms = expire(context, key, version, (ttl, at)).await;
             }
             Ok(counted)
         })
@@ -162,7 +170,7 @@ impl Increment {
 
     /// Also returns the version that the key has afterwards, unless it is absent.
     fn add_within(self, bounds: impl RangeBounds<i64>) -> Pending<(Counted, Option<Version>)> {
-        let Increment { context, operation, ttl } = self;
+        let Increment { context, operation, ttl, .. } = self;
         let operation = operation.within(bounds);
         Box::pin(async move {
             ttl_ms(ttl)?;
@@ -178,13 +186,18 @@ impl Increment {
     }
 }
 
-/// Gives a TTL to a key that still has this version, and returns its expiry. A failure is no error,
-/// because the increment has been decided, and the next one tries again.
-async fn expire(context: CallContext, key: Bytes, version: Version, ttl: Duration) -> Option<u64> {
-    let touch = Operation::touch(key, ttl).if_version(version);
+/// Gives a TTL or an expiry to a key that still has this version, and returns its expiry. A failure
+/// is no error, because the increment has been decided, and the next one tries again.
+async fn expire(
+    context: CallContext,
+    key: Bytes,
+    version: Version,
+    (ttl, at): (Option<Duration>, Option<u64>),
+) -> Option<u64> {
+    let touch = Operation::touch(key, ttl).expires_at_ms(at).if_version(version);
     let outcome = Batch::new(context, [touch]).send().await.ok()?;
     match outcome.applied {
-        Some(version) => Some(time_ms(version) + ttl_ms(Some(ttl)).ok()?),
+        Some(version) => Some(at.unwrap_or(time_ms(version) + ttl_ms(ttl).ok()?)),
         None => outcome.results.first()?.current.as_ref()?.expires_at_ms,
     }
 }

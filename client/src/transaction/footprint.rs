@@ -1,13 +1,14 @@
 //! Holds what one run of a transaction has read and written, turns that into a batch, and explains
 //! its refusal. Nothing here waits or sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::reason::{Outcome, metadata};
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 
+use super::appends::Appends;
 use super::key_writes::KeyWrites;
 use crate::answer::{Entry, OperationOutcome};
 use crate::error::{Error, ErrorKind};
@@ -52,6 +53,7 @@ pub(super) struct Footprint {
     /// The parts of ranges that were read.
     pub(super) ranges: Vec<(Arc<str>, v1::RangeCheck)>,
     pub(super) writes: BTreeMap<Place, KeyWrites>,
+    pub(super) appends: Appends,
     first_write: Option<Place>,
     /// The caller's conditions.
     conditions: Vec<(Place, v1::Condition)>,
@@ -98,7 +100,7 @@ impl Spoiled {
 
 impl Footprint {
     pub(super) fn has_writes(&self) -> bool {
-        !self.writes.is_empty() || !self.pushes.is_empty()
+        !self.writes.is_empty() || !self.pushes.is_empty() || !self.appends.writes.is_empty()
     }
 
     /// Returns whether there is nothing to commit.
@@ -119,6 +121,11 @@ impl Footprint {
             Some(Kind::Get(_)) | None => {
                 let message = "the commit of a transaction returns no entries: use its own get";
                 return Err(Error::invalid(message));
+            }
+            Some(write)
+                if matches!(write, Kind::Append(_)) || self.appends.writer_of(&place).is_some() =>
+            {
+                self.appends.writes.push((place.clone(), write));
             }
             Some(write) => {
                 self.first_write.get_or_insert_with(|| place.clone());
@@ -176,25 +183,43 @@ impl Footprint {
         items.collect()
     }
 
+    /// Takes the numbers of the appends from the results of the applied batch.
+    pub(super) fn record_numbers(&self, results: &[OperationOutcome]) {
+        if self.appends.writes.is_empty() {
+            return;
+        }
+        let results = self.steps().into_iter().zip(results.iter().skip(self.pushes.len()));
+        let appends = results.filter(|((_, write, _), _)| matches!(write, Some(Kind::Append(_))));
+        let numbers = appends.map(|(_, result)| result.counter.unsigned_abs());
+        self.appends.numbers.get_or_init(|| numbers.collect());
+    }
+
     /// Explains why the batch was not applied. A changed read comes first, because the next run may
     /// set other conditions.
     pub(super) fn refusal(&self, results: &[OperationOutcome], failed_at: u64) -> Spoiled {
-        let keys = self.steps().into_iter().map(|((_, key), _, checks_read)| (key, checks_read));
-        let conditions = self.conditions.iter().map(|((_, key), _)| (key, false));
-        let ranges = self.ranges.iter().map(|(_, range)| (&range.start, true));
+        let keys = self.steps().into_iter().map(|((_, key), write, is_read)| (key, write, is_read));
+        let conditions = self.conditions.iter().map(|((_, key), _)| (key, None, false));
+        let ranges = self.ranges.iter().map(|(_, range)| (&range.start, None, true));
         let results = results.iter().skip(self.pushes.len());
         let (mut names, mut failed, mut version) = (Vec::new(), Vec::new(), failed_at);
-        for ((key, is_read), result) in keys.chain(conditions).chain(ranges).zip(results) {
-            match (result.condition_failed, is_read) {
-                (true, true) => names.push(quoted(key)),
-                (true, false) => failed.push(key.clone()),
-                (false, _) => {}
+        let mut behind = None;
+        for ((key, write, is_read), result) in keys.chain(conditions).chain(ranges).zip(results) {
+            match (result.condition_failed, is_read, write) {
+                (true, true, _) => names.push(quoted(key)),
+                (true, false, Some(Kind::Append(append))) => {
+                    behind.get_or_insert_with(|| Error::counter_behind(key, &append.counter));
+                }
+                (true, false, _) => failed.push(key.clone()),
+                (false, ..) => {}
             }
             version = version.max(result.current.as_ref().map_or(0, |entry| entry.version.0));
         }
         if !names.is_empty() {
             // A run that needed no version is followed by one whose first read is linearizable too.
             return Spoiled::Changed { names, version: self.version.map_or(0, |_| version) };
+        }
+        if let Some(error) = behind.filter(|_| failed.is_empty()) {
+            return Spoiled::Failed(error);
         }
         let names = listed(&Vec::from_iter(failed.iter().map(|key| quoted(key))));
         let message = format!("the condition on {names} is false, and nothing was written");
@@ -209,7 +234,9 @@ impl Footprint {
         let is_scanned = |(keyspace, key): &Place| {
             self.ranges.iter().any(|(scanned, range)| scanned == keyspace && contains(range, key))
         };
-        self.writes.keys().filter(|place| self.knows(place) || is_scanned(place)).cloned().collect()
+        let written =
+            BTreeSet::from_iter(self.writes.keys().cloned().chain(self.appends.counters()));
+        written.into_iter().filter(|place| self.knows(place) || is_scanned(place)).collect()
     }
 
     /// Returns the batch's operations on the keys that were written or read: the key, its write if
@@ -228,6 +255,7 @@ impl Footprint {
             }
             steps.extend(writes.map(|write| (place, Some(write), false)));
         }
+        steps.extend(self.appends.writes.iter().map(|(place, write)| (place, Some(write), false)));
         steps
     }
 

@@ -64,7 +64,10 @@ impl RangeRead {
         let _reading = tx.run.reading.lock().await;
         let range = self.range().await;
         let Some(mut range) = tx.or_spoil(range)? else { return Ok(Vec::new()) };
-        let own = tx.update(|footprint| Ok(self.own_writes(footprint, &range)))?;
+        let own = tx.update(|footprint| {
+            footprint.appends.check_range(&tx.keyspace, &range)?;
+            Ok(self.own_writes(footprint, &range))
+        })?;
         let (version, unconfirmed) = tx.version().await?;
         // Each own write may hide a stored key. One key beyond the maximum shows an excess.
         let limit = self.limit.saturating_add(own.len()).min(DELETE_RANGE_KEYS_MAX + 1);

@@ -11,6 +11,7 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
 
+use super::appends::AppendNumber;
 use super::footprint::{Footprint, Reads, Spoiled};
 use super::reader::{Reader, at};
 use crate::answer::Entry;
@@ -23,6 +24,9 @@ use crate::turns::Place;
 /// A run that writes may use 1,000 keys, increments, scans and conditions in 128 entities, and may
 /// write 4 MiB. A failed call spoils the run, even if the caller ignores the error. Every call
 /// fails once the run has ended.
+///
+/// A run cannot query an index, since its commit could not check the result. Query before the
+/// transaction, and get the keys again in it.
 #[derive(Clone)]
 pub struct Transaction {
     pub(super) run: Arc<Run>,
@@ -70,7 +74,7 @@ impl Transaction {
         self.read(keys).await
     }
 
-    /// Writes a key when the run commits. For a TTL, use [`Transaction::apply`].
+    /// Writes a key when the run commits. For a TTL or an expiry, use [`Transaction::apply`].
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
         self.apply(Operation::put(key, value))
     }
@@ -86,6 +90,32 @@ impl Transaction {
     /// The key keeps its TTL. For a new counter's TTL or for bounds, use [`Transaction::apply`].
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<(), Error> {
         self.apply(Operation::increment(key, by))
+    }
+
+    /// [Appends](crate::Keyspace::append) when the run commits, without reading the counter, so
+    /// that other appends cause no further run. All appends of a run must lie in one entity.
+    ///
+    /// The number is unknown until the commit. So a later read of the counter, of a numbered key
+    /// under the prefix, or of a range that could hold either fails with `InvalidArgument`.
+    pub fn append(
+        &self,
+        prefix: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        counter: impl Into<Bytes>,
+    ) -> Result<AppendNumber, Error> {
+        self.apply_append(Operation::append(prefix, value, counter))
+    }
+
+    /// Like [`Transaction::append`], for an [`Operation::append`] with options such as a TTL.
+    pub fn apply_append(&self, append: Operation) -> Result<AppendNumber, Error> {
+        self.update(|footprint| {
+            if append.append_counter().is_none() {
+                return Err(Error::invalid("the operation is no append: use apply").into());
+            }
+            let number = footprint.appends.next_number();
+            self.add(footprint, append)?;
+            Ok(number)
+        })
     }
 
     /// Adds a task to a [queue](crate::Queue) when the run commits. The run does not see it.
@@ -110,11 +140,13 @@ impl Transaction {
     /// run's writes. If it is false, a sum is then out of bounds, or a touched key is absent, the
     /// transaction fails with [`ConditionFailed`](crate::ErrorKind::ConditionFailed).
     pub fn apply(&self, operation: Operation) -> Result<(), Error> {
+        self.update(|footprint| Ok(self.add(footprint, operation)?))
+    }
+
+    fn add(&self, footprint: &mut Footprint, operation: Operation) -> Result<(), Error> {
         let keyspace = operation.keyspace.as_deref().map_or(self.keyspace.clone(), spelled_out);
-        self.update(|footprint| {
-            limits::check_batch(std::slice::from_ref(&operation.wire)).map_err(Error::from)?;
-            Ok(footprint.add(keyspace, operation)?)
-        })
+        limits::check_batch(std::slice::from_ref(&operation.wire))?;
+        footprint.add(keyspace, operation)
     }
 
     pub(super) fn reader(&self) -> &Reader {
@@ -146,7 +178,9 @@ impl Transaction {
             let mut wanted = BTreeSet::new();
             for key in &keys {
                 limits::check_key(key).map_err(Error::from)?;
-                if !footprint.knows(&self.place(key)) {
+                let place = self.place(key);
+                footprint.appends.check_key(&place)?;
+                if !footprint.knows(&place) {
                     wanted.insert(key.clone());
                 }
             }

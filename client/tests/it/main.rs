@@ -1,5 +1,6 @@
 //! Lists the client's integration tests, which run against the fake cluster on a paused clock.
 
+mod appends;
 mod attempts;
 mod calls;
 mod another_cluster;
@@ -11,6 +12,7 @@ mod examples;
 mod faults;
 mod gets;
 mod idle;
+mod indexes;
 mod marks;
 mod nearest;
 mod operations;

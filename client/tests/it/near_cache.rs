@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::testing::{Act, FakeCluster, Hold, Refusal};
-use coracle_client::{Client, Error, ErrorKind, Operation, Version};
+use coracle_client::{Client, EntityRule, Error, ErrorKind, Operation, Version, key};
 use futures_util::TryStreamExt;
 use tokio::time::sleep;
 
@@ -227,4 +227,30 @@ async fn invalid_cached_reads_are_refused() {
         assert_eq!(get.await.expect_err("invalid").kind(), ErrorKind::InvalidArgument);
     }
     assert!(cluster.client_builder().near_cache(0).connect_lazy().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cached_read_includes_the_clients_appends() {
+    for other_entity in [None, Some(Operation::put("b/seen", "1"))] {
+        let cluster = start(3, 4);
+        cluster.create_keyspace("chat", EntityRule::Delimiter(b'/'));
+        let kv = caching_client(&cluster, 1 << 20).await;
+        let chat = kv.keyspace("chat");
+        let read_both = async || {
+            let read = |key: Vec<u8>| chat.get(key).cached(60 * BOUND);
+            let counter = read(key!("a", "last")).await.expect("a read");
+            [counter.is_some(), read(key!("a", "msg", 1)).await.expect("a read").is_some()]
+        };
+        for _ in 0..3 {
+            read_both().await;
+            sleep(BOUND).await;
+        }
+        break_watch(&cluster).await;
+        let hits = kv.cache_stats().hits;
+        assert_eq!((read_both().await, kv.cache_stats().hits), ([false; 2], hits + 2));
+        let operations =
+            other_entity.into_iter().chain([Operation::append("a/msg/", "", "a/last")]);
+        assert!(chat.batch(operations).await.expect("a batch").applied.is_some());
+        assert_eq!(read_both().await, [true; 2]);
+    }
 }
