@@ -46,9 +46,10 @@ pub enum Answer {
     Leader(Option<Bytes>),
     /// The number of the transaction, which is that of the call.
     Begun(u64),
-    /// Whether the function must run again. If not, the caller returns its result or its error.
-    Again(bool),
-    /// The result of a call by name.
+    /// The numbers of the committed run's appends, in the caller's order, after which the caller
+    /// returns the function's result or its error. `None` if the function must run again.
+    Finished(Option<Vec<u64>>),
+    /// The result of a call by name, or of a list.
     Value(Value),
 }
 
@@ -74,7 +75,7 @@ pub struct WriteResult {
     pub mark: Option<String>,
     /// The entry that failed the condition; `None` if the key was absent or the write was applied.
     pub current: Option<Entry>,
-    /// New value of the counter after an applied increment; otherwise `None`.
+    /// New value of the counter after an applied increment or append; otherwise `None`.
     pub counter: Option<i64>,
     /// Position in the shard's log.
     pub served: Served,

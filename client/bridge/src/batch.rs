@@ -4,7 +4,7 @@ use crate::call::{Action, Condition, Operation};
 use crate::settings::set;
 
 pub(crate) fn batch_operation(
-    Operation { keyspace, key, action, condition }: Operation,
+    Operation { keyspace, key, action, condition, expires_at_ms }: Operation,
 ) -> coracle_client::Operation {
     use coracle_client::Operation;
     let operation = match action {
@@ -22,12 +22,16 @@ pub(crate) fn batch_operation(
             let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
             set(Operation::increment(key, by).within(bounds), ttl, Operation::ttl)
         }
+        Action::Append { counter, value, ttl } => {
+            set(Operation::append(key, value, counter), ttl, Operation::ttl)
+        }
         Action::Check => Operation::check(key),
         Action::Push(body, delay) => {
             Operation::push_after(String::from_utf8_lossy(&key), body, delay)
         }
     };
     let operation = set(operation, keyspace, Operation::keyspace);
+    let operation = set(operation, expires_at_ms, Operation::expires_at_ms);
     match condition {
         None => operation,
         Some(Condition::Absent) => operation.if_absent(),

@@ -9,6 +9,7 @@ use coracle_client::{Consistency, TraceContext, Version};
 
 use crate::failure::Failure;
 use crate::named::Named;
+use crate::query::Query;
 use crate::range::Range;
 
 /// One call to a client.
@@ -33,12 +34,14 @@ pub enum Kind {
     Get(Bytes, ReadOptions),
     /// Reads many keys. Answers `Entries`.
     MultiGet(Vec<Bytes>, ReadOptions),
-    /// Runs one put, delete, increment or check. Answers `Write`.
+    /// Runs one put, delete, increment, append or check. Answers `Write`.
     Write(Operation),
     /// Runs operations on any keys atomically. Answers `Batch`.
     Batch(Vec<Operation>),
     /// Reads one page; no scan stays open. Answers `Page`.
     ScanPage(Scan),
+    /// Reads `limit` keys after a cursor, if any. Answers `Value`: the items and the next cursor.
+    List(Scan, Option<String>),
     /// Deletes a range, or a part of it. Answers `Deleted`.
     DeleteRange(DeleteRange),
     /// Acquires a lock, which the handle then renews under the number of this call. Answers
@@ -61,7 +64,7 @@ pub enum Kind {
     ReadIn(Step, Vec<Bytes>),
     /// Reads a range likewise, with only its `limit` and `reverse`. Answers `Items`.
     ScanIn(Step, Scan),
-    /// Ends the current run of a transaction. Answers `Again`.
+    /// Ends the current run of a transaction. Answers `Finished`.
     Finish {
         /// The transaction, and the run's last writes.
         step: Step,
@@ -106,7 +109,7 @@ pub struct Step {
     /// The number of the run's writes before `writes`. A caller repeats writes until a call with
     /// them is answered, because a cancelled call may never have started.
     pub skipped: usize,
-    /// Puts, deletes and increments without a condition, checks and pushes.
+    /// Operations as in a batch.
     pub writes: Vec<Operation>,
 }
 
@@ -129,12 +132,14 @@ pub struct ReadOptions {
 pub struct Operation {
     /// `None` for the keyspace of the call, or of the transaction.
     pub keyspace: Option<String>,
-    /// The key, or the queue's name for a push.
+    /// The key, the prefix of an append, or the queue's name for a push.
     pub key: Bytes,
     /// The change.
     pub action: Action,
     /// `None` for an unconditional write. See [`Condition::one_of`].
     pub condition: Option<Condition>,
+    /// An expiry in milliseconds since 1970, which applies where the action's TTL would.
+    pub expires_at_ms: Option<u64>,
 }
 
 /// The change that an [`Operation`] makes.
@@ -169,6 +174,15 @@ pub enum Action {
         /// The lowest and the highest sum allowed. Either needs `keep_ttl`.
         bounds: [Option<i64>; 2],
     },
+    /// Adds 1 to a counter, and stores a value under the prefix and that number.
+    Append {
+        /// The counter's key.
+        counter: Bytes,
+        /// The value.
+        value: Bytes,
+        /// TTL of the value; `None` for no expiry.
+        ttl: Option<Duration>,
+    },
     /// Only checks the condition, which it needs.
     Check,
     /// Adds a task with this body to a queue, due after this delay.
@@ -193,6 +207,8 @@ pub enum Condition {
 pub struct Scan {
     /// The keys.
     pub range: Range,
+    /// Instead of `range`: the keys that an index finds, in its order.
+    pub query: Option<Box<Query>>,
     /// Maximum keys of the whole scan.
     pub limit: Option<u64>,
     /// Whether keys descend.
@@ -267,6 +283,9 @@ impl Call {
             Kind::Get(_, options) | Kind::MultiGet(_, options) => options.check(),
             Kind::Write(operation) => operation.check(),
             Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
+            Kind::ScanPage(scan) | Kind::List(scan, _) => {
+                scan.query.as_deref().map_or(Ok(()), Query::check)
+            }
             Kind::DeleteRange(delete) => delete.check(),
             Kind::ReadIn(step, _) | Kind::ScanIn(step, _) | Kind::Finish { step, .. } => {
                 step.writes.iter().try_for_each(Operation::check)
@@ -311,14 +330,18 @@ impl ReadOptions {
 
 impl Operation {
     fn check(&self) -> Result<(), Failure> {
+        let ttl = match self.action {
+            Action::Put { ttl, .. }
+            | Action::PutKeepTtl { ttl, .. }
+            | Action::Touch(ttl)
+            | Action::Increment { ttl, .. }
+            | Action::Append { ttl, .. } => ttl,
+            Action::Delete | Action::Check | Action::Push(..) => None,
+        };
+        check_expiry(ttl, self.expires_at_ms)?;
+        let expires = ttl.is_some() || self.expires_at_ms.is_some();
         match self.action {
-            Action::Put { ttl: Some(Duration::ZERO), .. }
-            | Action::PutKeepTtl { ttl: Some(Duration::ZERO), .. }
-            | Action::Touch(Some(Duration::ZERO))
-            | Action::Increment { ttl: Some(Duration::ZERO), .. } => {
-                Err(Failure::invalid("ttl is zero: omit it for no expiry"))
-            }
-            Action::Increment { ttl: Some(_), keep_ttl: false, .. } => Err(Failure::invalid(
+            Action::Increment { keep_ttl: false, .. } if expires => Err(Failure::invalid(
                 "an increment cannot both set a TTL and clear it: omit one of the options",
             )),
             Action::Increment { bounds: [Some(_), _] | [_, Some(_)], keep_ttl: false, .. } => {
@@ -341,6 +364,16 @@ impl DeleteRange {
             "an atomic delete has no steps: omit the keys per step and the resume token",
         )
     }
+}
+
+/// Refuses both forms of an expiry together, and a zero, which the nodes would take for none.
+pub(crate) fn check_expiry(ttl: Option<Duration>, at_ms: Option<u64>) -> Result<(), Failure> {
+    refuse_if(ttl == Some(Duration::ZERO), "ttl is zero: omit it for no expiry")?;
+    refuse_if(at_ms == Some(0), "the time of expiry is zero: omit it for no expiry")?;
+    refuse_if(
+        ttl.is_some() && at_ms.is_some(),
+        "a TTL and a time of expiry exclude each other: give one",
+    )
 }
 
 fn refuse_if(is_wrong: bool, message: &str) -> Result<(), Failure> {

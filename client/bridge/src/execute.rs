@@ -16,6 +16,7 @@ use crate::batch::batch_operation;
 use crate::call::{Action, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan};
 use crate::deadline::Deadline;
 use crate::failure::Failure;
+use crate::named::Value;
 use crate::pending::Caller;
 use crate::resume::{NextStep, OpenDelete, Resumption};
 use crate::settings::set;
@@ -51,6 +52,7 @@ pub(crate) async fn execute(
             let page = || scan_page(&keyspace, scan.clone(), deadline);
             Box::pin(resumption.guard(client, &scan.resume_token, false, page)).await
         }
+        Kind::List(scan, cursor) => Box::pin(list(&keyspace, scan, cursor, deadline)).await,
         Kind::DeleteRange(delete) => {
             let run = || delete_range(resumption, &keyspace, delete.clone(), deadline);
             if delete.mode != DeleteMode::Step && delete.resume_token.is_empty() {
@@ -107,13 +109,14 @@ fn multi_get(keyspace: &Keyspace, keys: Vec<Bytes>, options: ReadOptions) -> Mul
 /// Sends puts and deletes as such, and all else as a batch of one.
 async fn write(
     keyspace: &Keyspace,
-    Operation { keyspace: other, key, action, condition }: Operation,
+    Operation { keyspace: other, key, action, condition, expires_at_ms }: Operation,
     timeout: Duration,
 ) -> Result<WriteResult, Failure> {
     let delete = |key: Bytes| -> Delete { keyspace.delete(key).timeout(timeout) };
     let result = match (action, condition, other) {
         (Action::Put { value, ttl }, condition, None) => {
             let put = set(keyspace.put(key, value), ttl, Put::ttl).timeout(timeout);
+            let put = set(put, expires_at_ms, Put::expires_at_ms);
             match condition {
                 None => Cas::Applied(put.await?),
                 Some(Condition::Absent) => put.if_absent().await?,
@@ -130,12 +133,12 @@ async fn write(
             delete(key).if_value(value).await?
         }
         (action, condition, other) => {
-            let is_increment = matches!(action, Action::Increment { .. });
-            let operation = batch_operation(Operation { keyspace: other, key, action, condition });
-            let mut outcome = keyspace.batch([operation]).timeout(timeout).await?;
+            let counts = matches!(action, Action::Increment { .. } | Action::Append { .. });
+            let operation = Operation { keyspace: other, key, action, condition, expires_at_ms };
+            let mut outcome = keyspace.batch([batch_operation(operation)]).timeout(timeout).await?;
             let (version, mark, served) = (outcome.applied, outcome.mark(), outcome.served);
             let result = outcome.results.pop().ok_or_else(no_result)?;
-            let counter = (is_increment && version.is_some()).then_some(result.counter);
+            let counter = (counts && version.is_some()).then_some(result.counter);
             return Ok(WriteResult { version, mark, current: result.current, counter, served });
         }
     };
@@ -147,19 +150,45 @@ async fn write(
     Ok(WriteResult { version, mark, current, counter: None, served })
 }
 
-async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Result<Answer, Failure> {
-    let mut scan = keyspace.scan(&call.range).prefix(call.range.prefix).resume(call.resume_token);
-    scan = set(scan, call.limit, scan::Scan::limit);
+fn scan_of(keyspace: &Keyspace, call: Scan) -> scan::Scan {
+    let mut scan = match call.query {
+        Some(query) => query.scan(keyspace),
+        None => keyspace.scan(&call.range).prefix(call.range.prefix),
+    };
+    scan = set(scan.resume(call.resume_token), call.limit, scan::Scan::limit);
     scan = set(scan, call.at, scan::Scan::at);
     scan = set(scan, call.page_bytes, scan::Scan::page_bytes);
     scan = if call.reverse { scan.reverse() } else { scan };
-    scan = if call.keys_only { scan.keys_only() } else { scan };
-    scan = scan.timeout(deadline.remaining());
-    let mut pages = if call.to_end { scan.page_to_end() } else { scan.pages() };
+    if call.keys_only { scan.keys_only() } else { scan }
+}
+
+/// Without a timeout, each request has the client's.
+async fn list(
+    keyspace: &Keyspace,
+    mut call: Scan,
+    cursor: Option<String>,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let limit = usize::try_from(call.limit.take().unwrap_or_default()).unwrap_or(usize::MAX);
+    let scan = set(scan_of(keyspace, call), deadline.explicit(), scan::Scan::timeout);
+    let listing = async {
+        let page = scan.list(limit, cursor.as_deref()).await?;
+        Ok(Answer::Value(Value::Record(vec![
+            ("items", Value::List(page.entries.into_iter().map(Value::Item).collect())),
+            ("cursor", page.cursor.map_or(Value::Null, Value::Text)),
+        ])))
+    };
+    if deadline.is_explicit { deadline.enforce(false, listing).await } else { listing.await }
+}
+
+async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Result<Answer, Failure> {
+    let Scan { at, to_end, .. } = call;
+    let scan = scan_of(keyspace, call).timeout(deadline.remaining());
+    let mut pages = if to_end { scan.page_to_end() } else { scan.pages() };
     // An empty range has no page.
     let empty = || Page {
         entries: Vec::new(),
-        version: call.at.unwrap_or(Version(0)),
+        version: at.unwrap_or(Version(0)),
         resume_token: Bytes::new(),
         is_last: true,
     };

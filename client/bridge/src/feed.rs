@@ -1,10 +1,11 @@
-//! Keeps watches, members, queue workers, deliveries and tasks between calls.
+//! Keeps watches, members, queue workers, deliveries, tasks and waits for an index between calls.
 //!
 //! A task owns each, and serves the requests for its number until that is given up. Streams are
 //! read only on request, so a slow consumer holds one batch and the Rust client's own buffers.
 
 use std::time::Duration;
 
+use coracle_client::index::{CreateIndex, FillStream};
 use coracle_client::queue::{Answer, Interruption, Retries};
 use coracle_client::subscription::{Delivery, Member, Message, Subscription};
 use coracle_client::watch::Watch;
@@ -79,6 +80,19 @@ pub(crate) fn open(
             keep(calls, id, |requests| own_queue(worker, requests))
         }
     }
+}
+
+/// Runs `createIndex`. Answers the number of a stream, whose first `next` declares the index.
+pub(crate) fn open_fill(
+    caller: Caller<'_>,
+    keyspace: &Keyspace,
+    named: &Named,
+    timeout: Option<Duration>,
+) -> Result<Value, Failure> {
+    let create = keyspace.create_index(named.text("name"), named.texts("fields"));
+    let pattern = Some(named.text("match")).filter(|pattern| !pattern.is_empty());
+    let create = set(set(create, pattern, CreateIndex::matching), timeout, CreateIndex::timeout);
+    keep(caller.calls, caller.id, |requests| own_fill(create.stream(), requests))
 }
 
 /// Runs `left`, which waits until a member that was given up has stored its acknowledgements.
@@ -173,6 +187,16 @@ async fn own_watch(mut events: WatchStream, mut requests: Requests) {
             }
             return;
         }
+    }
+}
+
+/// Answers the state of an index after each poll, until it is filled.
+async fn own_fill(mut reports: FillStream, mut requests: Requests) {
+    while let Some(mut request) = requests.recv().await {
+        let Some(Some(report)) = wanted(&mut request, &mut requests, reports.next()).await else {
+            return;
+        };
+        drop(request.reply.send(report.map(Value::index).map_err(Failure::from)));
     }
 }
 

@@ -10,6 +10,7 @@ mod process;
 mod failure;
 pub mod options;
 mod range;
+mod query;
 mod named;
 mod call;
 mod trace;
@@ -40,9 +41,10 @@ pub use call::{
 };
 pub use coracle_client::testing::Counts;
 pub use coracle_client::{
-    BatchOutcome, Consistency, DeleteProgress, Entry, ErrorKind, KeyValue, NodeId,
+    BatchOutcome, Consistency, DeleteProgress, Entry, ErrorKind, FieldValue, KeyValue, NodeId,
     OperationOutcome, Outcome, Page, Read, Served, ShardId, Stats, Version, WhenFull,
 };
+pub use coracle_proto::key_parts;
 pub use coracle_proto::trace_context::TraceContext;
 pub use engine::Engine;
 pub use failure::{Details, Failure};
@@ -51,5 +53,6 @@ pub use mailbox::Mailbox;
 pub use memory::MemoryCluster;
 pub use named::{ARGUMENTS, Named, Type, Value};
 pub use pending::PENDING_MAX;
+pub use query::Query;
 pub use range::Range;
 pub use settings::{Secret, Settings};

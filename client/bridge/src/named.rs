@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Change, Entry, KeyValue, Version};
+use coracle_client::{Change, Entry, IndexInfo, KeyValue, Version};
 
 use crate::range::Range;
 
 /// The calls that change nothing, so that their outcome is never unknown.
-const READS: &str = "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume \
-                     next extend held lost left";
+const READS: &str = "cachedGet snapshot indexes queueInfo deadTasks deadLetters watch subscribe \
+                     consume next extend held lost left";
 
 /// The type of an argument.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -27,6 +27,8 @@ pub enum Type {
     Duration,
     /// [`Value::Text`].
     Text,
+    /// A [`Value::List`] of [`Value::Text`].
+    Texts,
     /// [`Value::Bytes`].
     Bytes,
 }
@@ -47,9 +49,9 @@ pub const ARGUMENTS: &[(&str, &str, Type)] = &[
     ("with_before", "withBefore", Type::Flag),
     ("keys_only", "keysOnly", Type::Flag),
     ("drain", "drain", Type::Flag),
-    ("reverse", "reverse", Type::Flag),
     ("limit", "limit", Type::Count),
-    ("cursor", "cursor", Type::Text),
+    ("fields", "fields", Type::Texts),
+    ("match", "match", Type::Text),
     ("by", "by", Type::Counter),
     ("min", "min", Type::Counter),
     ("max", "max", Type::Counter),
@@ -58,6 +60,7 @@ pub const ARGUMENTS: &[(&str, &str, Type)] = &[
     ("reason", "reason", Type::Text),
     ("attempts", "attempts", Type::Count),
     ("ttl", "ttlMs", Type::Duration),
+    ("expires_at", "expiresAtMs", Type::Count),
     ("cached", "cachedMs", Type::Duration),
     ("delay", "delayMs", Type::Duration),
     ("history", "historyMs", Type::Duration),
@@ -138,6 +141,16 @@ impl Named {
         if let Some(Value::Text(text)) = self.get(name) { text.as_str() } else { "" }
     }
 
+    /// Returns a list of texts; empty if it was not given.
+    pub(crate) fn texts(&self, name: &str) -> Vec<&str> {
+        let Some(Value::List(items)) = self.get(name) else { return Vec::new() };
+        let texts = items.iter().filter_map(|item| match item {
+            Value::Text(text) => Some(text.as_str()),
+            _ => None,
+        });
+        texts.collect()
+    }
+
     /// Returns bytes; empty if they were not given.
     pub(crate) fn bytes(&self, name: &str) -> Bytes {
         if let Some(Value::Bytes(bytes)) = self.get(name) { bytes.clone() } else { Bytes::new() }
@@ -160,6 +173,18 @@ impl Named {
 impl Value {
     pub(crate) fn entry(entry: Option<Entry>) -> Value {
         entry.map_or(Value::Null, Value::Entry)
+    }
+
+    pub(crate) fn index(info: IndexInfo) -> Value {
+        Value::Record(vec![
+            ("name", Value::Text(info.name)),
+            ("fields", Value::List(info.fields.into_iter().map(Value::Text).collect())),
+            ("match", info.matching.map_or(Value::Null, Value::Text)),
+            ("filled", Value::Flag(info.filled)),
+            ("shards", Value::Count(info.shards.into())),
+            ("shardsFilled", Value::Count(info.shards_filled.into())),
+            ("keysRead", Value::Count(info.keys_read)),
+        ])
     }
 
     pub(crate) fn change(change: Change) -> Value {

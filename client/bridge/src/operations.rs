@@ -6,12 +6,12 @@ use coracle_client::admin::NewKeyspace;
 use coracle_client::near_cache::CachedGet;
 use coracle_client::queue::{DeadTask, TaskId};
 use coracle_client::request::{Delete, Increment, Put};
-use coracle_client::scan::Scan;
 use coracle_client::subscription::{DeadLetter, NewSubscription};
 use coracle_client::{Admin, Client, ErrorKind, Keyspace, Outcome};
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::answer::Answer;
+use crate::call::check_expiry;
 use crate::deadline::Deadline;
 use crate::failure::Failure;
 use crate::named::{Named, Value};
@@ -31,12 +31,18 @@ pub(crate) async fn run(
     let running = async move {
         let value = match named.call.as_str() {
             "watch" | "subscribe" | "consume" => feed::open(caller, &keyspace, &named),
+            "createIndex" => feed::open_fill(caller, &keyspace, &named, deadline.explicit()),
+            "indexes" => {
+                Ok(Value::List(keyspace.indexes().await?.into_iter().map(Value::index).collect()))
+            }
+            "dropIndex" => Ok(Value::Flag(keyspace.drop_index(named.text("name")).await?)),
             "next" | "done" | "fail" | "extend" | "release" | "held" | "lost" => {
                 feed::ask(caller, named).await
             }
             "left" => Ok(feed::await_leave(caller, &named).await),
-            "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "tryIncrement"
-            | "list" => on_keys(&keyspace, &named, deadline.explicit()).await,
+            "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "tryIncrement" => {
+                on_keys(&keyspace, &named, deadline.explicit()).await
+            }
             "snapshot" if ["", DEFAULT_KEYSPACE_NAME].contains(&keyspace.name()) => {
                 Ok(Value::Version(client.snapshot().await?.version()))
             }
@@ -61,9 +67,8 @@ async fn on_keys(
     timeout: Option<Duration>,
 ) -> Result<Value, Failure> {
     let (key, ttl) = (named.bytes("key"), named.duration("ttl"));
-    if ttl == Some(Duration::ZERO) {
-        return Err(Failure::invalid("ttl is zero: omit it for no expiry"));
-    }
+    let expires_at_ms = named.count("expires_at");
+    check_expiry(ttl, expires_at_ms)?;
     Ok(match named.call.as_str() {
         "cachedGet" => {
             let get = keyspace.get(key).cached(named.duration("cached").unwrap_or_default());
@@ -71,17 +76,19 @@ async fn on_keys(
         }
         "getAndPut" => {
             let put = set(keyspace.put(key, named.bytes("value")), ttl, Put::ttl);
+            let put = set(put, expires_at_ms, Put::expires_at_ms);
             Value::entry(set(put, timeout, Put::timeout).replaced().await?.previous)
         }
         "getAndDelete" => {
             let delete: Delete = set(keyspace.delete(key), timeout, Delete::timeout);
             Value::entry(delete.replaced().await?.previous)
         }
-        call @ ("incrementWithin" | "tryIncrement") => {
+        call => {
             let min = named.counter("min").unwrap_or(i64::MIN);
             let max = named.counter("max").unwrap_or(i64::MAX);
             let increment = keyspace.increment(key, named.counter("by").unwrap_or(1));
             let increment = set(set(increment, ttl, Increment::ttl), timeout, Increment::timeout);
+            let increment = set(increment, expires_at_ms, Increment::expires_at_ms);
             if call == "incrementWithin" {
                 let counter = increment.within(min..=max).await?;
                 return Ok(counter.map_or(Value::Null, |it| Value::Counter(it.value)));
@@ -91,19 +98,6 @@ async fn on_keys(
                 ("applied", Value::Flag(counted.counter.is_some())),
                 ("value", counted.counter.map_or(Value::Null, |it| Value::Counter(it.value))),
                 ("expiresAtMs", counted.expires_at_ms.map_or(Value::Null, Value::Count)),
-            ])
-        }
-        _ => {
-            let range = named.range();
-            let mut scan = keyspace.scan(&range).prefix(range.prefix);
-            scan = if named.flag("reverse") { scan.reverse() } else { scan };
-            scan = if named.flag("keys_only") { scan.keys_only() } else { scan };
-            scan = set(scan, timeout, Scan::timeout);
-            let cursor = Some(named.text("cursor")).filter(|cursor| !cursor.is_empty());
-            let page = scan.list(named.limit(), cursor).await?;
-            Value::Record(vec![
-                ("items", Value::List(page.entries.into_iter().map(Value::Item).collect())),
-                ("cursor", page.cursor.map_or(Value::Null, Value::Text)),
             ])
         }
     })

@@ -14,7 +14,6 @@ const NAMED: &[(&str, &str)] = &[
     ("getAndDelete", "delete"),
     ("incrementWithin", "write"),
     ("tryIncrement", "write"),
-    ("list", "scan"),
     ("snapshot", "snapshot"),
     ("enqueue", "enqueue"),
 ];
@@ -42,7 +41,7 @@ impl Call {
                 _ => ("write", 1),
             },
             Kind::Batch(operations) => ("batch", operations.len()),
-            Kind::ScanPage(_) | Kind::ScanIn(..) => ("scan", 1),
+            Kind::ScanPage(_) | Kind::List(..) | Kind::ScanIn(..) => ("scan", 1),
             Kind::DeleteRange(_) => ("delete_range", 1),
             Kind::Finish { .. } => ("commit", 1),
             Kind::Named(named) => (NAMED.iter().find(|it| it.0 == named.call)?.1, 1),

@@ -62,9 +62,9 @@ pub(crate) async fn finish(
     kept.deliver(step)?;
     let mut transact = kept.replace(None).ok_or_else(ended)?.transact;
     let ending = if has_failed { Ending::Abort } else { Ending::Commit };
-    let is_again = transact.finish(ending).await? == Finished::Again;
-    if is_again {
+    if transact.finish(ending).await? == Finished::Again {
         kept.replace(Some(Run::begin(transact)?));
+        return Ok(Answer::Finished(None));
     }
-    Ok(Answer::Again(is_again))
+    Ok(Answer::Finished(Some(transact.appended().to_vec())))
 }

@@ -1,6 +1,6 @@
 // Lists mistakes that the declarations must catch, from CommonJS.
 
-import { Increment } from "coracle-kv";
+import { Increment, key } from "coracle-kv";
 import { MemoryCluster } from "coracle-kv/testing";
 
 export async function mistakes(): Promise<void> {
@@ -20,4 +20,12 @@ export async function mistakes(): Promise<void> {
   await kv.batch([new Increment(text), { put: "a" }]);
   // @ts-expect-error Parsed JSON is unknown unless a type is given.
   entry?.json().name;
+  // @ts-expect-error A value of a query may be undefined.
+  kv.index("a").scan(entry?.text);
+  // @ts-expect-error So may a bound.
+  await kv.index("a").list("b", { limit: 1, gt: entry?.text });
+  // @ts-expect-error A list needs a limit.
+  await kv.index("a").list("b");
+  // @ts-expect-error An append needs a counter.
+  await kv.append(key("a", 1, ""), "b", {});
 }

@@ -2,7 +2,7 @@
 
 import session from "express-session";
 import Keyv from "keyv";
-import { Check, Client, CoracleError, Delete, Increment, Put } from "coracle-kv";
+import { Check, Client, CoracleError, Delete, Increment, Put, key } from "coracle-kv";
 import type { Entry, Keyspace, Operation, Outcome, PutOptions } from "coracle-kv";
 import { SessionStore } from "coracle-kv/express-session";
 import { KeyvCoracle } from "coracle-kv/keyv";
@@ -43,6 +43,18 @@ export async function pay(orders: Keyspace, id: number): Promise<Outcome> {
     if (error instanceof CoracleError && error.kind === "TimedOut") return error.outcome;
     throw error;
   }
+}
+
+/** Logs an event that expires with its order, and returns the user's latest ones. */
+export async function log(orders: Keyspace, id: number, user: string): Promise<string[]> {
+  await orders.createIndex("by-user", ["$.user", "$.at"], { onProgress: (it) => it.keysRead });
+  const counter: string = key(id, "events");
+  const options = { counter, expiresAtMs: (await orders.get(key(id, "state")))?.expiresAtMs };
+  await orders.append(key(id, "event", ""), JSON.stringify({ user, at: Date.now() }), options);
+  const keys: string[] = [];
+  const index = (await orders.snapshot()).index("by-user");
+  for await (const item of index.scan(user, { reverse: true, limit: 9 })) keys.push(item.key);
+  return keys;
 }
 
 /** Returns one page of names, and the token of the next. */

@@ -3,7 +3,7 @@
 
 const { Buffer } = require("node:buffer");
 // Unlike `instanceof`, this accepts arrays of other realms, such as those of a Jest test.
-const { isUint8Array } = require("node:util").types;
+const { isDate, isUint8Array } = require("node:util").types;
 const { invalid } = require("./errors.js");
 
 /** @typedef {Record<string, any>} Fields */
@@ -12,6 +12,8 @@ const { invalid } = require("./errors.js");
 
 /** Longest duration: 100 years. A longer one is a mistake, and may overflow a clock. */
 const DURATION_MS_MAX = 100 * 365 * 86_400_000;
+/** The nodes take a lower expiry for a mistake, such as seconds. This one passed in 2001. */
+const EXPIRY_MS_MIN = 1e12;
 const LONE_SURROGATE = /\p{Surrogate}/u;
 
 /**
@@ -82,6 +84,43 @@ function delay(value, name) {
 function positiveDuration(value, name) {
   if (typeof value === "number" && value > 0 && value <= DURATION_MS_MAX) return Math.ceil(value);
   throw refuse(name, "a number of milliseconds, above 0 and up to 100 years", value);
+}
+
+/** @type {Check} Null is no expiry, as in an entry. */
+function moment(value, name) {
+  if (value === null) return undefined;
+  const ms = isDate(value) ? Math.max(value.getTime(), EXPIRY_MS_MIN) : value;
+  if (typeof ms === "number" && ms >= EXPIRY_MS_MIN && ms < Infinity) return Math.floor(ms);
+  throw refuse(name, "a valid Date, or milliseconds since 1970 (seconds times 1000)", value);
+}
+
+/**
+ * Checks a value or bound of a query. A number travels as the digits that JSON has for it.
+ * @type {Check}
+ */
+function fieldValue(value, name) {
+  if (typeof value === "boolean") return value;
+  if (typeof value === "string" || isUint8Array(value)) return own(bytes(value, name));
+  if (typeof value === "bigint" || Number.isFinite(value)) return { decimal: String(value) };
+  if (value == null) {
+    throw invalid(
+      `${name} is ${value}, but a key whose field is null or missing is in no index: leave it ` +
+        "out to match every value",
+    );
+  }
+  const advice = Array.isArray(value)
+    ? "pass one argument for each field, and make one query for each alternative"
+    : "pass it in the form that the keys' JSON has";
+  throw refuse(name, `a string, Buffer, finite number, bigint or boolean (${advice})`, value);
+}
+
+/** @type {Check} A number travels as its digits. */
+function keyPart(value, name) {
+  if (typeof value === "string" || isUint8Array(value)) return bytes(value, name);
+  const isExact = typeof value === "bigint" || Number.isSafeInteger(value);
+  const number = isExact ? BigInt(/** @type {number | bigint} */ (value)) : -1n;
+  if (BigInt.asUintN(64, number) === number) return { decimal: String(number) };
+  throw refuse(name, "a string, a Buffer, or a safe integer or 64-bit bigint from 0", value);
 }
 
 /** @type {(least: number, most: number) => (value: unknown, name: string) => number} */
@@ -200,19 +239,21 @@ const CONDITION = {
   ifAbsent: required((value, name) => flag(value, name) || undefined),
   ...IF_PRESENT,
 };
-const COUNTER = { ttlMs: positiveDuration, keepTtl: flag };
+const EXPIRY = { ttlMs: positiveDuration, expiresAtMs: moment };
+const COUNTER = { ...EXPIRY, keepTtl: flag };
 const BOUNDS = { min: required(amount), max: required(amount) };
 const STEPS = { all: flag, atomic: flag, stepKeys: whole(1, 10_000), resume };
-const SCAN = {
+const SHAPE = {
   limit: whole(1, Number.MAX_SAFE_INTEGER),
   reverse: flag,
   keysOnly: flag,
   pageBytes: whole(1, 2 ** 32 - 1),
-  resume,
 };
+const SCAN = { ...SHAPE, resume };
 
 const PAGE = { limit: whole(1, 10_000), cursor, reverse: flag, keysOnly: flag };
 const RANGE = { prefix: bound, start: bound, end: bound };
+const FIELD_BOUNDS = { gt: fieldValue, gte: fieldValue, lt: fieldValue, lte: fieldValue };
 const FEED = { prefix: bound, after: version, withSnapshot: flag, withBefore: flag };
 const RETRIES = {
   attempts: whole(1, 2 ** 32 - 1),
@@ -228,21 +269,27 @@ const RULES = {
   signal: rules({ signal }),
   get: rules({ ...CALL, ...FRESHNESS, at: version, cachedMs: positiveDuration }, { afterWrite }),
   multiGet: rules({ ...CALL, ...FRESHNESS, at: version }),
-  put: rules({ ...CALL, ttlMs: positiveDuration, keepTtl: keptTtl }, CONDITION),
+  put: rules({ ...CALL, ...EXPIRY, keepTtl: keptTtl }, CONDITION),
   delete: rules(CALL, IF_PRESENT),
   increment: rules({ ...CALL, ...COUNTER }),
-  putOperation: rules({ ttlMs: positiveDuration, keepTtl: keptTtl, keyspace: text }, CONDITION),
+  putOperation: rules({ ...EXPIRY, keepTtl: keptTtl, keyspace: text }, CONDITION),
   incrementOperation: rules({ ...COUNTER, keyspace: text }, { ...BOUNDS, ...CONDITION }),
-  putIn: rules({ ttlMs: positiveDuration, keepTtl: keptTtl }),
-  guardedPut: rules({ ...CALL, ttlMs: positiveDuration, keepTtl: keptTtl }),
-  incrementIn: rules(COUNTER, BOUNDS),
+  append: rules({ ...CALL, ...EXPIRY, counter: bound }),
+  appendOperation: rules({ ...EXPIRY, counter: bound, keyspace: text }),
+  touch: rules({ ...CALL, expiresAtMs: moment }),
+  touchOperation: rules({ expiresAtMs: moment, keyspace: text }),
+  guardedPut: rules({ ...CALL, ...EXPIRY, keepTtl: keptTtl }),
   condition: rules({ keyspace: text }, CONDITION),
   scanIn: rules({ limit: SCAN.limit, reverse: flag, prefix: bound, start: bound, end: bound }),
   scan: rules({ ...CALL, ...SCAN, at: version, prefix: bound, start: bound, end: bound }),
-  place: rules({ keyspace: text }),
-  getAndPut: rules({ ...CALL, ttlMs: positiveDuration }),
-  incrementWithin: rules({ ...CALL, ttlMs: positiveDuration }, BOUNDS),
+  getAndPut: rules({ ...CALL, ...EXPIRY }),
+  incrementWithin: rules({ ...CALL, ...EXPIRY }, BOUNDS),
   list: rules({ ...CALL, ...RANGE, ...PAGE }),
+  history: rules({ at: version }),
+  newIndex: rules({ ...CALL, match: text, onProgress: callback }),
+  queryScan: rules({ ...CALL, ...SHAPE }, FIELD_BOUNDS),
+  queryList: rules({ ...CALL, ...PAGE }, FIELD_BOUNDS),
+  leftOut: rules({ ...CALL, limit: SCAN.limit, keysOnly: flag }),
   limited: rules({ ...CALL, limit: SCAN.limit }),
   newKeyspace: rules({ ...CALL, entity: text, historyMs: duration, ring: text }),
   watch: rules({ ...RANGE, ...FEED, keysOnly: flag, signal }),
@@ -295,6 +342,9 @@ const RULES = {
 const EXCLUSIVE = [
   ["ifAbsent", "ifPresent", "ifVersion", "ifValue"],
   ["consistency", "maxStalenessMs", "at", "afterWrite", "cachedMs"],
+  ["ttlMs", "expiresAtMs"],
+  ["gt", "gte"],
+  ["lt", "lte"],
   ["credentials", "credentialsPem"],
   ["token", "tokenFile"],
 ];
@@ -357,7 +407,9 @@ module.exports = {
   base64url,
   bytes,
   duration,
+  fieldValue,
   flag,
+  keyPart,
   list,
   own,
   positiveDuration,

@@ -7,7 +7,8 @@
  *   | "VersionGone" | "NotAllowed" | "Unsupported" | "NotInitialized" | "Unavailable"
  *   | "Overloaded" | "DiskFull" | "TimedOut" | "RetryWindowPassed" | "Corruption" | "Closed"
  *   | "Internal" | "Unauthenticated" | "RateLimited" | "QuotaExceeded" | "KeyspaceClosed"
- *   | "BucketUnusable" | "TransactionConflict" | "ConditionFailed" | "Aborted"} ErrorKind
+ *   | "BucketUnusable" | "TransactionConflict" | "ConditionFailed" | "IndexNotFilled"
+ *   | "Aborted"} ErrorKind
  */
 
 /**
@@ -52,7 +53,7 @@ class CoracleError extends Error {
     this.retryAfterMs = failure.retryAfterMs ?? null;
     /** Name of the exceeded limit, if a node reported one. @type {string | null} */
     this.limit = failure.limit ?? null;
-    /** Key of a false condition, or of a lone increment that failed. @type {string | null} */
+    /** Key of a false condition, or counter of a failed write. @type {string | null} */
     this.key = failure.key ?? null;
     /** Shard of the last attempt. @type {number | null} */
     this.shard = failure.shard ?? null;
@@ -73,4 +74,16 @@ function invalid(message) {
   return new CoracleError({ kind: "InvalidArgument", message });
 }
 
-module.exports = { CoracleError, invalid };
+/**
+ * Returns a counter. The native module sends text if a number would lose digits.
+ * @param {number | string} counter
+ */
+function exact(counter) {
+  if (typeof counter === "number") return counter;
+  const message =
+    `the counter is now ${counter}, which a number cannot hold exactly; the write was applied: ` +
+    "read the counter with BigInt(entry.text)";
+  throw new CoracleError({ kind: "TooLarge", message, outcome: "applied" });
+}
+
+module.exports = { CoracleError, exact, invalid };

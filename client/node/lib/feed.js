@@ -559,4 +559,4 @@ class Subscription {
   }
 }
 
-module.exports = { Delivery, Queue, Subscription, Task, Work, named, watch };
+module.exports = { Delivery, Queue, Subscription, Task, Work, follow, named, watch };

@@ -4,12 +4,14 @@
 const { Client } = require("./client.js");
 const { CoracleError } = require("./errors.js");
 const { Delivery, Queue, Subscription, Task } = require("./feed.js");
+const { Index } = require("./indexes.js");
+const { key, splitKey } = require("./keys.js");
 const { Keyspace } = require("./keyspace.js");
 const { Election, Lock } = require("./locks.js");
-const { Check, Delete, Increment, Push, Put, Touch } = require("./operations.js");
+const { Append, Check, Delete, Increment, Push, Put, Touch } = require("./operations.js");
 const { Change, Entry, KeyValue } = require("./results.js");
 const { Snapshot } = require("./snapshot.js");
-const { Transaction } = require("./transaction.js");
+const { AppendNumber, Transaction } = require("./transaction.js");
 
 /** @typedef {import("./errors.js").ErrorKind} ErrorKind */
 /** @typedef {import("./errors.js").Outcome} Outcome */
@@ -35,10 +37,17 @@ const { Transaction } = require("./transaction.js");
 /** @typedef {import("./options.js").MemberOptions} MemberOptions */
 /** @typedef {import("./options.js").SubscriptionOptions} SubscriptionOptions */
 /** @typedef {import("./options.js").WatchOptions} WatchOptions */
+/** @typedef {import("./options.js").AppendOptions} AppendOptions */
+/** @typedef {import("./options.js").FieldValue} FieldValue */
+/** @typedef {import("./options.js").IndexOptions} IndexOptions */
+/** @typedef {import("./options.js").Moment} Moment */
+/** @typedef {import("./options.js").QueryListOptions} QueryListOptions */
+/** @typedef {import("./options.js").QueryScanOptions} QueryScanOptions */
 /** @typedef {import("./results.js").Counted} Counted */
 /** @typedef {import("./results.js").DeadLetter} DeadLetter */
 /** @typedef {import("./results.js").DeadTask} DeadTask */
 /** @typedef {import("./results.js").Gap} Gap */
+/** @typedef {import("./results.js").IndexInfo} IndexInfo */
 /** @typedef {import("./results.js").Listing} Listing */
 /** @typedef {import("./results.js").QueueInfo} QueueInfo */
 /** @typedef {import("./results.js").Resolved} Resolved */
@@ -50,6 +59,8 @@ const { Transaction } = require("./transaction.js");
 /** @typedef {import("./results.js").WriteResult} WriteResult */
 
 module.exports = {
+  Append,
+  AppendNumber,
   Change,
   Check,
   Client,
@@ -59,6 +70,7 @@ module.exports = {
   Election,
   Entry,
   Increment,
+  Index,
   KeyValue,
   Keyspace,
   Lock,
@@ -70,4 +82,6 @@ module.exports = {
   Task,
   Touch,
   Transaction,
+  key,
+  splitKey,
 };

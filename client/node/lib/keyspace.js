@@ -2,16 +2,18 @@
 "use strict";
 
 const { RULES, bytes, list, own, positiveDuration, storable } = require("./checks.js");
-const { text, withOptions } = require("./checks.js");
-const { CoracleError, invalid } = require("./errors.js");
-const { Queue, Subscription, named, watch } = require("./feed.js");
+const { base64url, text, withOptions } = require("./checks.js");
+const { exact, invalid } = require("./errors.js");
+const { Queue, Subscription, follow, named, watch } = require("./feed.js");
+const { Index } = require("./indexes.js");
 const { Election, acquire } = require("./locks.js");
 const { mailbox, unwrap } = require("./mailbox.js");
-const { incrementFields, operationFields } = require("./operations.js");
+const { appendFields, incrementFields, operationFields } = require("./operations.js");
 const { Snapshot } = require("./snapshot.js");
 const { transact } = require("./transaction.js");
 
 /** @import { Fields } from "./checks.js" */
+/** @import { CoracleError } from "./errors.js" */
 /** @import { Lock } from "./locks.js" */
 /** @import { Handle } from "./native.js" */
 /** @import { Operation } from "./operations.js" */
@@ -20,7 +22,8 @@ const { transact } = require("./transaction.js");
 /** @import { LockExpiry, LockOptions, PutOptions, ScanOptions, Value } from "./options.js" */
 /** @import { BatchResult, DeletedRange, Entry, KeyValue, Page, WriteResult } from "./results.js" */
 /** @import { Bounds, Expiry, KeyspaceOptions, ListOptions, WatchOptions } from "./options.js" */
-/** @import { Change, Counted, Listing, Resolved } from "./results.js" */
+/** @import { AppendOptions, History, IndexOptions } from "./options.js" */
+/** @import { Change, Counted, IndexInfo, Listing, Resolved } from "./results.js" */
 /** @import { Transaction } from "./transaction.js" */
 
 /**
@@ -143,6 +146,23 @@ class Keyspace {
   }
 
   /**
+   * Stores a value under the prefix and the counter's next number, which gets 20 digits as from
+   * `key()`. Numbers have no gaps, and rise in the order of the commits. If the new key exists, the
+   * counter is behind its keys: nothing is written, and the call rejects with "ConditionFailed".
+   * @example
+   * const number = await channels.append("general/msg/", body, { counter: "general/last" });
+   * @param {Key} prefix
+   * @param {Value} value
+   * @param {AppendOptions} options
+   * @returns {Promise<number>} The number.
+   */
+  async append(prefix, value, options) {
+    const fields = appendFields(storable(value, "the value"), options, RULES.append);
+    fields.key = bytes(prefix, "the prefix");
+    return exact(unwrap(await this.#send(fields, true)));
+  }
+
+  /**
    * Applies up to 1,000 operations on any keys and keyspaces atomically: all, or none if a
    * condition fails. A batch within one entity is the fastest.
    * @example
@@ -223,10 +243,7 @@ class Keyspace {
    * @returns {AsyncGenerator<KeyValue, void, undefined>}
    */
   scan(options) {
-    const pages = (/** @type {ScanOptions | undefined} */ given) =>
-      this.#follow(withOptions({ kind: "scanPage", toEnd: true }, given, RULES.scan), false);
-    const again = { ...options, pageBytes: 1 };
-    return itemsOf(pages(options), (resume) => pages({ ...again, resume }));
+    return this.#scan(withOptions({}, options, RULES.scan));
   }
 
   /**
@@ -265,14 +282,14 @@ class Keyspace {
   /**
    * Sets a key's time to live. The key keeps its value, and gets a new version.
    * @param {Key} key
-   * @param {number | null} ttlMs Null removes the expiry.
-   * @param {CallOptions} [options]
+   * @param {number | null} ttlMs Null removes the expiry, or leaves it to `expiresAtMs`.
+   * @param {CallOptions & Pick<Expiry, "expiresAtMs">} [options]
    * @returns {Promise<WriteResult>} Not applied if the key is absent.
    */
   async touch(key, ttlMs, options) {
     const expiry = ttlMs === null ? {} : { ttlMs: positiveDuration(ttlMs, "ttlMs") };
     const fields = { kind: "touch", key: bytes(key, "the key"), ...expiry };
-    return unwrap(await this.#send(withOptions(fields, options, RULES.call), true));
+    return unwrap(await this.#send(withOptions(fields, options, RULES.touch), true));
   }
 
   /**
@@ -340,7 +357,64 @@ class Keyspace {
    * @returns {Promise<Listing>}
    */
   async list(options) {
-    return this.#named("list", withOptions({}, options, RULES.list), false);
+    return this.#list(withOptions({}, options, RULES.list));
+  }
+
+  /**
+   * Declares an index of this keyspace, and waits until it is filled. Writes go on meanwhile. A
+   * program may repeat this at every start. Another definition under the same name rejects with
+   * "Conflict". A keyspace has at most eight indexes.
+   * @example
+   * await channels.createIndex("by-author", ["$.author", "$.sentAt"]);
+   * @param {string} name
+   * @param {readonly string[]} fields One to four, each a member of the JSON value as in
+   *   "$.author", a part of the key as in "key[2]", or "entity". A key that lacks one is not in the
+   *   index.
+   * @param {IndexOptions} [options]
+   * @returns {Promise<IndexInfo>}
+   */
+  async createIndex(name, fields, options) {
+    const { onProgress, ...create } = withOptions({}, options, RULES.newIndex);
+    create.name = text(name, "the index's name");
+    create.fields = list(fields, "the fields").map((field) => text(field, "a field"));
+    const opening = { ...create, call: "createIndex", keyspace: this.#name };
+    let last;
+    for await (last of follow(this.#handle, opening, (info) => [info])) {
+      await onProgress?.(last);
+      if (last.filled) break;
+    }
+    return last;
+  }
+
+  /**
+   * Returns an index of this keyspace, to query. The name is checked on use.
+   * @param {string} name
+   * @param {History} [options]
+   * @returns {Index}
+   */
+  index(name, options) {
+    const source = { scan: this.#scan.bind(this), list: this.#list.bind(this) };
+    return new Index(source, name, withOptions({}, options, RULES.history).at);
+  }
+
+  /**
+   * Returns the indexes of this keyspace, and how far each is filled.
+   * @param {CallOptions} [options]
+   * @returns {Promise<IndexInfo[]>}
+   */
+  async indexes(options) {
+    return this.#named("indexes", withOptions({}, options, RULES.call), false);
+  }
+
+  /**
+   * Drops an index, and leaves the keys as they are.
+   * @param {string} name
+   * @param {CallOptions} [options]
+   * @returns {Promise<boolean>} False if it does not exist.
+   */
+  async dropIndex(name, options) {
+    const fields = { name: text(name, "the index's name") };
+    return this.#named("dropIndex", withOptions(fields, options, RULES.call), true);
   }
 
   /**
@@ -411,6 +485,23 @@ class Keyspace {
     return unwrap(await this.#send({ kind: "serverTime" }, false));
   }
 
+  /** @param {Fields} fields A range or a query. */
+  #scan(fields) {
+    const pages = (/** @type {Fields} */ changes) =>
+      this.#follow({ ...fields, ...changes, kind: "scanPage", toEnd: true }, false);
+    const small = (/** @type {string} */ token) =>
+      pages({ pageBytes: 1, resume: base64url(token, "the token") });
+    return itemsOf(pages({}), small);
+  }
+
+  /**
+   * @param {Fields} fields A range or a query.
+   * @returns {Promise<Listing>}
+   */
+  async #list(fields) {
+    return unwrap(await this.#send({ ...fields, kind: "list" }, false));
+  }
+
   /**
    * Repeats a call with the resume token of its last answer.
    * @param {Fields} fields
@@ -460,18 +551,6 @@ class Keyspace {
 /** @param {Fields} fields */
 function choosesFreshness(fields) {
   return ["consistency", "maxStalenessMs", "at", "afterWrite"].some((name) => name in fields);
-}
-
-/**
- * Returns a counter. The native module sends text if a number would lose digits.
- * @param {number | string} counter
- */
-function exact(counter) {
-  if (typeof counter === "number") return counter;
-  const message =
-    `the counter is now ${counter}, which a number cannot hold exactly; the write was applied: ` +
-    "read the counter with BigInt(entry.text)";
-  throw new CoracleError({ kind: "TooLarge", message, outcome: "applied" });
 }
 
 /**

@@ -81,8 +81,8 @@ class Lock {
    * @returns {Promise<BatchResult>}
    */
   async put(key, value, options) {
-    const { ttlMs, keepTtl, ...call } = withOptions({}, options, RULES.guardedPut);
-    return this.batch([new Put(key, value, { ttlMs, keepTtl })], call);
+    const { ttlMs, expiresAtMs, keepTtl, ...call } = withOptions({}, options, RULES.guardedPut);
+    return this.batch([new Put(key, value, { ttlMs, expiresAtMs, keepTtl })], call);
   }
 
   /**

@@ -77,6 +77,8 @@ class Mailbox {
   /** Referenced only while calls are pending: nothing else keeps the process alive. */
   #keepAlive = setInterval(() => {}, TIMER_MS_MAX).unref();
   #writer = new Writer();
+  /** Apart from the calls, so that building a key sends none early. @type {Writer | undefined} */
+  #keyWriter;
   /** The client of the calls in the writer. @type {Handle | null} */
   #unsentOf = null;
   #lastId = 0;
@@ -105,6 +107,17 @@ class Mailbox {
   /** @returns {Cluster} */
   startCluster() {
     return callNative(() => this.#port.startCluster());
+  }
+
+  /**
+   * Joins the `parts` among the fields, or splits their `key`.
+   * @param {Fields} fields
+   * @returns {any}
+   */
+  convertKey(fields) {
+    const writer = (this.#keyWriter ??= new Writer());
+    writer.value(fields);
+    return new Reader(callNative(() => this.#port.convertKey(writer.take()))).value();
   }
 
   /**

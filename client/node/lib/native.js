@@ -19,6 +19,7 @@ const { CoracleError } = require("./errors.js");
  * @typedef {object} Port
  * @property {(settings: Buffer) => Handle} open
  * @property {() => Cluster} startCluster
+ * @property {(keyOrParts: Buffer) => Buffer} convertKey
  * @property {() => Buffer} take
  * @property {() => void} releaseLocks
  */

@@ -6,7 +6,7 @@ const { text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 
 /** @import { Bounds, Condition, CounterExpiry, Delay, Expiry, KeepTtl } from "./options.js" */
-/** @import { Key, Place, Value } from "./options.js" */
+/** @import { Key, Numbering, Place, Value } from "./options.js" */
 
 /** @type {(operation: unknown) => Record<string, unknown> | undefined} */
 let readFields;
@@ -68,6 +68,22 @@ class Increment extends Operation {
   }
 }
 
+/**
+ * Stores a value under the next number in a batch, like `append`. Its result's `counter` is that
+ * number. All appends of a batch must lie in one entity, and are numbered in the order given.
+ */
+class Append extends Operation {
+  /**
+   * @param {Key} prefix
+   * @param {Value} value
+   * @param {Numbering & Expiry & Place} options
+   */
+  constructor(prefix, value, options) {
+    const fields = appendFields(own(storable(value, "the value")), options, RULES.appendOperation);
+    super(bytes(prefix, "the prefix"), fields);
+  }
+}
+
 /** Makes a batch depend on a key that it does not write. */
 class Check extends Operation {
   /**
@@ -87,12 +103,12 @@ class Check extends Operation {
 class Touch extends Operation {
   /**
    * @param {Key} key
-   * @param {number | null} ttlMs Null removes the expiry.
-   * @param {Place} [options]
+   * @param {number | null} ttlMs Null removes the expiry, or leaves it to `expiresAtMs`.
+   * @param {Pick<Expiry, "expiresAtMs"> & Place} [options]
    */
   constructor(key, ttlMs, options) {
     const expiry = ttlMs === null ? {} : { ttlMs: positiveDuration(ttlMs, "ttlMs") };
-    super(key, withOptions({ kind: "touch", ...expiry }, options, RULES.place));
+    super(key, withOptions({ kind: "touch", ...expiry }, options, RULES.touchOperation));
   }
 }
 
@@ -120,6 +136,18 @@ function incrementFields(by, options, allowed) {
   return withOptions({ kind: "increment", by: amount(by) }, options, allowed);
 }
 
+/**
+ * Returns the fields of an append, without its prefix.
+ * @param {string | Uint8Array} value
+ * @param {unknown} options
+ * @param {import("./checks.js").Rules} allowed
+ */
+function appendFields(value, options, allowed) {
+  const fields = withOptions({ kind: "append", value }, options, allowed);
+  if ("counter" in fields) return fields;
+  throw invalid("an append needs the key that holds its last number: give the option counter");
+}
+
 /** @param {unknown} operation */
 function operationFields(operation) {
   const fields = readFields(operation);
@@ -128,6 +156,7 @@ function operationFields(operation) {
 }
 
 module.exports = {
+  Append,
   Check,
   Delete,
   Increment,
@@ -135,6 +164,7 @@ module.exports = {
   Push,
   Put,
   Touch,
+  appendFields,
   incrementFields,
   operationFields,
 };

@@ -12,6 +12,16 @@
  */
 
 /**
+ * A Date or milliseconds since 1970, such as an entry's `expiresAtMs`. Null is no expiry.
+ * @typedef {Date | number | null} Moment
+ */
+
+/**
+ * A value in a query of an index. It matches only fields of its kind: text, number or boolean.
+ * @typedef {string | Uint8Array | number | bigint | boolean} FieldValue
+ */
+
+/**
  * Options of every call.
  * @typedef {object} CallOptions
  * @property {number | undefined} [timeoutMs] Timeout, retries included. Default: the client's.
@@ -56,12 +66,15 @@
  * Expiry of a value.
  * @typedef {object} Expiry
  * @property {number | undefined} [ttlMs] Time to live. Without it the value never expires.
+ * @property {Moment | undefined} [expiresAtMs] Instead: when it expires. If that time has passed,
+ *   the key is absent at once.
  */
 
 /**
  * Expiry of a counter.
  * @typedef {object} CounterExpiry
  * @property {number | undefined} [ttlMs] Time to live of a counter that this increment creates.
+ * @property {Moment | undefined} [expiresAtMs] Instead: when such a counter expires.
  * @property {boolean | undefined} [keepTtl] False removes the counter's time to live. Default true.
  */
 
@@ -124,7 +137,7 @@
 /**
  * A put that keeps the expiry.
  * @typedef {object} KeepTtl
- * @property {boolean | undefined} [keepTtl] `ttlMs` then applies only if the key was absent.
+ * @property {boolean | undefined} [keepTtl] A new expiry then applies only if the key was absent.
  */
 
 /**
@@ -133,6 +146,7 @@
  * @property {number | bigint} [min] Lowest sum, inclusive.
  * @property {number | bigint} [max] Highest sum, inclusive.
  * @property {number | undefined} [ttlMs] Time to live of a counter that this increment creates.
+ * @property {Moment | undefined} [expiresAtMs] Instead: when such a counter expires.
  */
 
 /**
@@ -142,6 +156,35 @@
  * @property {boolean | undefined} [reverse] Descending key order.
  * @property {boolean | undefined} [keysOnly] Omit the values.
  * @property {string | null | undefined} [cursor] That of the previous page. It does not expire.
+ */
+
+/**
+ * The source of an append's number.
+ * @typedef {object} Numbering
+ * @property {Key} counter The key that holds the last number. It must share the prefix's entity,
+ *   and keeps its own expiry.
+ */
+
+/**
+ * Bounds of the field after a query's values. They match only values of their own kind. `undefined`
+ * and `null` are refused, because ignoring them would widen the query.
+ * @typedef {object} FieldBounds
+ * @property {FieldValue} [gt] Only greater values.
+ * @property {FieldValue} [gte] Instead: greater or equal ones.
+ * @property {FieldValue} [lt] Only lesser values.
+ * @property {FieldValue} [lte] Instead: lesser or equal ones.
+ */
+
+/**
+ * Settings of a new index, and the wait until it is filled. The filling outlasts that wait.
+ * @typedef {object} IndexOptions
+ * @property {string | undefined} [match] Only keys of this pattern of parts between slashes, in
+ *   which an asterisk is any one part.
+ * @property {((info: import("./results.js").IndexInfo) => unknown) | undefined} [onProgress] Called
+ *   and awaited after each look at the index.
+ * @property {number | undefined} [timeoutMs] Longest wait, after which the call rejects with
+ *   "IndexNotFilled". Default: none.
+ * @property {AbortSignal | undefined} [signal] Ends the wait.
  */
 
 /**
@@ -212,6 +255,9 @@
 /** @typedef {CallOptions & Changes & Retries & SubscriptionTimes} SubscriptionOptions */
 /** @typedef {Range & Changes & Pick<ScanOptions, "keysOnly" | "signal">} WatchOptions */
 /** @typedef {CallOptions & Range & ListShape} ListOptions */
+/** @typedef {CallOptions & FieldBounds & ListShape} QueryListOptions */
+/** @typedef {CallOptions & FieldBounds & Omit<ScanShape, "resume">} QueryScanOptions */
+/** @typedef {CallOptions & Numbering & Expiry} AppendOptions */
 /** @typedef {WaitOptions & LockExpiry} LockOptions */
 /** @typedef {CallOptions & Freshness & History & AfterWrite & Cached} GetOptions */
 /** @typedef {CallOptions & Freshness & History} MultiGetOptions */

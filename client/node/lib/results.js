@@ -156,7 +156,7 @@ function utf8(bytes) {
  * @property {boolean} conditionFailed Whether this operation's condition failed.
  * @property {Entry | null} current The entry that failed the condition; null if the key was absent.
  * @property {boolean} valueLeftOut Whether `current` lacks its value, as in a very large response.
- * @property {number} counter New value of the counter after an applied increment, else 0.
+ * @property {number} counter New value of the counter after an applied increment or append, or 0.
  * @property {number | null} [expiresAtMs] That counter's expiry, as in an entry. Always null in a
  *   batch over several entities.
  */
@@ -209,8 +209,20 @@ function utf8(bytes) {
 /**
  * One page of `list`.
  * @typedef {object} Listing
- * @property {KeyValue[]} items Entries in key order.
+ * @property {KeyValue[]} items Entries in the order of their keys, or of the index.
  * @property {string | null} cursor URL-safe text for the next page; null if no key follows.
+ */
+
+/**
+ * The definition of an index, and how far it is filled.
+ * @typedef {object} IndexInfo
+ * @property {string} name The index's name in its keyspace.
+ * @property {string[]} fields The fields by which it orders keys.
+ * @property {string | null} match The pattern of its keys; null for all.
+ * @property {boolean} filled Whether it answers queries.
+ * @property {number} shards Number of shards that hold the keyspace.
+ * @property {number} shardsFilled Number of those that have filled their part.
+ * @property {number} keysRead Keys that the shards have read to fill it.
  */
 
 /**

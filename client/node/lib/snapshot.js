@@ -1,6 +1,7 @@
 // Defines reads at one version of the whole cluster.
 "use strict";
 
+/** @import { Index } from "./indexes.js" */
 /** @import { Keyspace } from "./keyspace.js" */
 /** @import { CallOptions, Key, ScanOptions } from "./options.js" */
 /** @import { Entry, KeyValue } from "./results.js" */
@@ -30,6 +31,15 @@ class Snapshot {
    */
   keyspace(name) {
     return new Snapshot(this.#keyspace.keyspace(name), this.version);
+  }
+
+  /**
+   * Returns an index, whose queries read at this snapshot's version.
+   * @param {string} name
+   * @returns {Index}
+   */
+  index(name) {
+    return this.#keyspace.index(name, { at: this.version });
   }
 
   /**

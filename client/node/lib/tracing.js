@@ -22,6 +22,7 @@ const OPERATIONS = new Map([
   ["put", "put"],
   ["delete", "delete"],
   ["increment", "write"],
+  ["append", "write"],
   ["touch", "write"],
   ["batch", "batch"],
   ["scanPage", "scan"],

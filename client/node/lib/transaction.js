@@ -6,16 +6,62 @@
 const { setImmediate } = require("node:timers/promises");
 const { isGeneratorObject } = require("node:util").types;
 const { RULES, bytes, list, text, withOptions } = require("./checks.js");
-const { invalid } = require("./errors.js");
+const { exact, invalid } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
-const { Check, Delete, Operation, Push, Put, Touch } = require("./operations.js");
-const { incrementFields, operationFields } = require("./operations.js");
+const { Append, Check, Delete, Increment, Push, Put, Touch } = require("./operations.js");
+const { operationFields } = require("./operations.js");
 
 /** @import { Fields } from "./checks.js" */
 /** @import { Handle } from "./native.js" */
-/** @import { Bounds, CounterExpiry, Delay } from "./options.js" */
+/** @import { Operation } from "./operations.js" */
+/** @import { Bounds, Condition, CounterExpiry, Delay, Numbering, Place } from "./options.js" */
 /** @import { Expiry, KeepTtl, Key, Range, ScanShape, Value } from "./options.js" */
 /** @import { Entry, KeyValue } from "./results.js" */
+
+/**
+ * The number of an append in a transaction, which only the commit draws. Return it from the
+ * function, and read its `value` after `transact`.
+ */
+class AppendNumber {
+  #drawn;
+
+  /**
+   * Not for applications: use a transaction's `append()`.
+   * @param {() => number | string | undefined} drawn
+   */
+  constructor(drawn) {
+    this.#drawn = drawn;
+  }
+
+  /**
+   * The number. Throws unless the append's run has committed.
+   * @returns {number}
+   */
+  get value() {
+    const number = this.#drawn();
+    if (number !== undefined) return exact(number);
+    throw invalid(
+      "an append has no number before its run commits: return it from the function, and read it " +
+        "after transact",
+    );
+  }
+
+  /**
+   * Gives `JSON.stringify` the number, so that a value that is built from it within the run fails.
+   * @returns {number}
+   */
+  toJSON() {
+    return this.value;
+  }
+
+  /**
+   * Does the same for templates and arithmetic.
+   * @returns {number}
+   */
+  [Symbol.toPrimitive]() {
+    return this.value;
+  }
+}
 
 /** One run of a function. Its writes travel with its next call. */
 class Run {
@@ -27,6 +73,9 @@ class Run {
   #delivered = 0;
   #openReads = 0;
   #hasEnded = false;
+  #appends = 0;
+  /** The numbers of the appends, once the run has committed. @type {(number | string)[]} */
+  #numbers = [];
 
   /**
    * @param {Handle} handle
@@ -44,6 +93,16 @@ class Run {
   add(keyspace, operation) {
     this.#checkRunning();
     this.#writes.push({ inKeyspace: keyspace, ...operationFields(operation) });
+  }
+
+  /**
+   * @param {string} keyspace
+   * @param {Append} append
+   */
+  addAppend(keyspace, append) {
+    this.add(keyspace, append);
+    const position = this.#appends++;
+    return new AppendNumber(() => this.#numbers[position]);
   }
 
   /**
@@ -80,7 +139,9 @@ class Run {
    */
   async finish(hasFailed) {
     this.#hasEnded = true;
-    return unwrap(await this.#send({ kind: "finish", hasFailed }, !hasFailed));
+    const numbers = unwrap(await this.#send({ kind: "finish", hasFailed }, !hasFailed));
+    this.#numbers = numbers ?? [];
+    return numbers === null;
   }
 
   /**
@@ -152,48 +213,77 @@ class Transaction {
   }
 
   /**
-   * Writes a value at the commit, and replaces the key's time to live unless `keepTtl` is set.
+   * Writes a value at the commit, and replaces the key's time to live unless `keepTtl` is set. See
+   * `check` for conditions.
    * @param {Key} key
    * @param {Value} value
-   * @param {Expiry & KeepTtl} [options]
+   * @param {Condition & Expiry & KeepTtl & Place} [options]
    * @returns {void}
    */
   put(key, value, options) {
-    this.#run.add(this.#keyspace, new Put(key, value, withOptions({}, options, RULES.putIn)));
+    this.#run.add(this.#keyspace, new Put(key, value, options));
   }
 
   /**
    * Sets a key's time to live at the commit. If the key is absent then, `transact` rejects with
    * "ConditionFailed".
    * @param {Key} key
-   * @param {number | null} ttlMs Null removes the expiry.
+   * @param {number | null} ttlMs Null removes the expiry, or leaves it to `expiresAtMs`.
+   * @param {Pick<Expiry, "expiresAtMs"> & Place} [options]
    * @returns {void}
    */
-  touch(key, ttlMs) {
-    this.#run.add(this.#keyspace, new Touch(key, ttlMs));
+  touch(key, ttlMs, options) {
+    this.#run.add(this.#keyspace, new Touch(key, ttlMs, options));
   }
 
   /**
-   * Deletes a key at the commit.
+   * Deletes a key at the commit. See `check` for conditions.
    * @param {Key} key
+   * @param {Condition & Place} [options]
    * @returns {void}
    */
-  delete(key) {
-    this.#run.add(this.#keyspace, new Delete(key));
+  delete(key, options) {
+    this.#run.add(this.#keyspace, new Delete(key, options));
   }
 
   /**
    * Adds to a counter at the commit. It does not read the key, so other writers cause no further
    * run. A later `get` or `scan` shows the sum, and does read it. If the sum at the commit is out
-   * of bounds, `transact` rejects with "ConditionFailed".
+   * of bounds, or a condition is false, `transact` rejects with "ConditionFailed".
    * @param {Key} key
-   * @param {number | bigint | (Bounds & CounterExpiry)} [by] The amount (default 1), or options.
-   * @param {Bounds & CounterExpiry} [options]
+   * @param {number | bigint | (Bounds & Condition & CounterExpiry & Place)} [by] The amount
+   *   (default 1), or options.
+   * @param {Bounds & Condition & CounterExpiry & Place} [options]
    * @returns {void}
    */
   increment(key, by = 1, options) {
-    const fields = incrementFields(by, options, RULES.incrementIn);
-    this.#run.add(this.#keyspace, new Operation(key, fields));
+    this.#run.add(this.#keyspace, new Increment(key, by, options));
+  }
+
+  /**
+   * Appends at the commit, like a keyspace's `append`. All appends of a run must share an entity.
+   * Other appends cause no further run. This run can no longer read the counter or its keys.
+   * @example
+   * const { value } = await kv.transact((tx) => tx.append("a/msg/", body, { counter: "a/last" }));
+   * @param {Key} prefix
+   * @param {Value} value
+   * @param {Numbering & Expiry & Place} options
+   * @returns {AppendNumber}
+   */
+  append(prefix, value, options) {
+    return this.#run.addAppend(this.#keyspace, new Append(prefix, value, options));
+  }
+
+  /**
+   * Throws, because a commit cannot check that a query still holds.
+   * @param {string} name
+   * @returns {never}
+   */
+  index(name) {
+    throw invalid(
+      `a transaction cannot query the index ${JSON.stringify(name)}: query before it, or from ` +
+        "snapshot(), and get the keys in the transaction",
+    );
   }
 
   /**
@@ -208,7 +298,8 @@ class Transaction {
   }
 
   /**
-   * Commits only if the condition holds. Otherwise `transact` rejects with "ConditionFailed".
+   * Commits only if the condition holds. Otherwise `transact` rejects with "ConditionFailed". The
+   * run's own writes do not count.
    * @param {Check} condition Such as a lock's `guard()`.
    * @returns {void}
    */
@@ -254,4 +345,4 @@ async function transact(handle, begin, body) {
   }
 }
 
-module.exports = { Transaction, transact };
+module.exports = { AppendNumber, Transaction, transact };

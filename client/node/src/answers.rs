@@ -2,7 +2,7 @@
 
 use coracle_bridge::{Answer, Failure, Grant, OperationOutcome, Reply, Stats, Value, WriteResult};
 
-use crate::encoding::{Encode, Writer};
+use crate::encoding::{Encode, SAFE_INTEGER_MAX, Writer};
 
 /// Appends a call's number, whether it succeeded, and its answer or failure.
 pub(crate) fn reply((id, result): &Reply, out: &mut Writer) {
@@ -14,6 +14,11 @@ pub(crate) fn reply((id, result): &Reply, out: &mut Writer) {
     }
 }
 
+/// Returns an integer as a number if that is exact, else as text.
+pub(crate) fn exact(number: u64) -> Value {
+    if number <= SAFE_INTEGER_MAX { Value::Count(number) } else { Value::Text(number.to_string()) }
+}
+
 impl Encode for Answer {
     fn encode(&self, out: &mut Writer) {
         match self {
@@ -21,7 +26,7 @@ impl Encode for Answer {
             Answer::Read(read) => read.entry.encode(out),
             Answer::Entries(entries) => entries.encode(out),
             Answer::Items(items) => items.encode(out),
-            // Only an increment has a counter, and outside a batch it has no condition.
+            // Only an increment or append has a counter, and outside a batch it has no condition.
             Answer::Write(WriteResult { counter: Some(counter), .. }) => counter.encode(out),
             Answer::Write(write) => out.record(&[
                 ("applied", &write.is_applied()),
@@ -51,7 +56,11 @@ impl Encode for Answer {
             Answer::Acquired(grant) => grant.encode(out),
             Answer::Leader(value) => value.encode(out),
             Answer::Begun(number) => number.encode(out),
-            Answer::Lost(flag) | Answer::Released(flag) | Answer::Again(flag) => flag.encode(out),
+            Answer::Lost(flag) | Answer::Released(flag) => flag.encode(out),
+            Answer::Finished(appended) => {
+                let numbers = appended.as_ref().map(|all| all.iter().copied().map(exact));
+                numbers.map(Vec::from_iter).encode(out);
+            }
             Answer::Value(value) => value.encode(out),
         }
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_bridge::{
     self as bridge, ARGUMENTS, Acquire, Action, Call, Condition, Consistency, DeleteMode,
-    DeleteRange, Failure, Kind, Named, Operation, Range, ReadOptions, Scan, Secret, Settings, Step,
-    TraceContext, Type, Version, WhenFull,
+    DeleteRange, Failure, FieldValue, Kind, Named, Operation, Query, Range, ReadOptions, Scan,
+    Secret, Settings, Step, TraceContext, Type, Version, WhenFull,
 };
 
 use crate::encoding::{Record, Value, malformed};
@@ -15,9 +15,10 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
     let kind = match fields.slice("kind").unwrap_or_default() {
         b"get" => Kind::Get(fields.bytes("key").unwrap_or_default(), read_options(fields)?),
         b"multiGet" => Kind::MultiGet(keys(fields)?, read_options(fields)?),
-        b"put" | b"delete" | b"increment" | b"touch" => Kind::Write(operation(fields)?),
+        b"put" | b"delete" | b"increment" | b"append" | b"touch" => Kind::Write(operation(fields)?),
         b"batch" => Kind::Batch(operations(fields)?),
         b"scanPage" => Kind::ScanPage(scan(fields)?),
+        b"list" => Kind::List(scan(fields)?, fields.text("cursor")),
         b"deleteRange" => Kind::DeleteRange(delete_range(fields, DeleteMode::Whole)),
         b"deleteStep" => Kind::DeleteRange(delete_range(fields, DeleteMode::Step)),
         b"lock" => Kind::Acquire(acquire(fields, true)),
@@ -91,11 +92,20 @@ fn named(fields: &Record) -> Result<Named, Failure> {
             Type::Version => fields.decimal(field)?.map(Version).map(bridge::Value::Version),
             Type::Duration => fields.duration(field).map(bridge::Value::Duration),
             Type::Text => fields.text(field).map(bridge::Value::Text),
+            Type::Texts => fields.get(field).map(|_| texts(fields, field)).transpose()?,
             Type::Bytes => fields.bytes(field).map(bridge::Value::Bytes),
         };
         arguments.extend(value.map(|value| (name, value)));
     }
     Ok(Named { call: fields.text("call").unwrap_or_default(), arguments })
+}
+
+fn texts(fields: &Record, name: &str) -> Result<bridge::Value, Failure> {
+    let texts = fields.list(name).iter().map(|item| match item {
+        Value::Bytes(text) => Ok(bridge::Value::Text(String::from_utf8_lossy(text).into_owned())),
+        _ => Err(malformed(name)),
+    });
+    texts.collect::<Result<_, _>>().map(bridge::Value::List)
 }
 
 fn read_options(fields: &Record) -> Result<ReadOptions, Failure> {
@@ -156,6 +166,11 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
             keep_ttl: fields.flag("keepTtl").unwrap_or(true),
             bounds: [fields.decimal("min")?, fields.decimal("max")?],
         },
+        b"append" => Action::Append {
+            counter: fields.bytes("counter").unwrap_or_default(),
+            value: fields.bytes("value").unwrap_or_default(),
+            ttl,
+        },
         b"check" => Action::Check,
         b"push" => Action::Push(
             fields.bytes("value").unwrap_or_default(),
@@ -170,13 +185,15 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
     )?;
     let is_present = fields.flag("ifPresent") == Some(true);
     let condition = condition.or(is_present.then_some(Condition::Present));
-    let keyspace = fields.text("inKeyspace");
-    Ok(Operation { keyspace, key: fields.bytes("key").unwrap_or_default(), action, condition })
+    let (keyspace, key) = (fields.text("inKeyspace"), fields.bytes("key").unwrap_or_default());
+    let expires_at_ms = fields.number("expiresAtMs").map(|ms| ms as u64);
+    Ok(Operation { keyspace, key, action, condition, expires_at_ms })
 }
 
 fn scan(fields: &Record) -> Result<Scan, Failure> {
     Ok(Scan {
         range: range(fields),
+        query: fields.text("index").map(|index| query(index, fields)).transpose()?,
         limit: fields.number("limit").map(|keys| keys as u64),
         reverse: fields.flag("reverse").unwrap_or_default(),
         keys_only: fields.flag("keysOnly").unwrap_or_default(),
@@ -185,6 +202,30 @@ fn scan(fields: &Record) -> Result<Scan, Failure> {
         resume_token: fields.bytes("resume").unwrap_or_default(),
         to_end: fields.flag("toEnd").unwrap_or_default(),
     })
+}
+
+fn query(index: String, fields: &Record) -> Result<Box<Query>, Failure> {
+    let bound = |name: &str| fields.get(name).map(field_value).transpose();
+    Ok(Box::new(Query {
+        index,
+        equal: fields.list("equal").iter().map(field_value).collect::<Result<_, _>>()?,
+        gt: bound("gt")?,
+        gte: bound("gte")?,
+        lt: bound("lt")?,
+        lte: bound("lte")?,
+        left_out: fields.flag("leftOut").unwrap_or_default(),
+    }))
+}
+
+/// Converts a value of a query. A number comes as a record with its decimal text.
+fn field_value(value: &Value) -> Result<FieldValue, Failure> {
+    let value = match value {
+        Value::Flag(flag) => Some(FieldValue::Bool(*flag)),
+        Value::Bytes(text) => Some(FieldValue::Text(Bytes::copy_from_slice(text))),
+        Value::Record(number) => number.text("decimal").map(FieldValue::Number),
+        Value::Number(_) | Value::List(_) => None,
+    };
+    value.ok_or_else(|| malformed("a value of a query"))
 }
 
 fn delete_range(fields: &Record, stepwise: DeleteMode) -> DeleteRange {

@@ -22,7 +22,7 @@ const ENTRY: u8 = 8;
 const KEY_VALUE: u8 = 9;
 
 /// Largest integer that a JavaScript number holds exactly.
-const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
+pub(crate) const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
 
 /// A value from JavaScript, which has checked it. Text is kept as its UTF-8 bytes.
 pub(crate) enum Value<'a> {
@@ -91,7 +91,7 @@ impl<'a> Record<'a> {
     pub(crate) fn decode(buffer: &'a [u8]) -> Result<Record<'a>, Failure> {
         match Reader(buffer).value() {
             Some(Value::Record(record)) => Ok(record),
-            _ => Err(malformed("the settings")),
+            _ => Err(malformed("a record")),
         }
     }
 
@@ -130,7 +130,7 @@ impl<'a> Record<'a> {
         if let Some(Value::List(items)) = self.get(name) { items } else { &[] }
     }
 
-    fn get(&self, name: &str) -> Option<&Value<'a>> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Value<'a>> {
         self.0.iter().find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 }

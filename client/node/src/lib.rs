@@ -10,6 +10,7 @@ mod encoding;
 
 mod answers;
 mod calls;
+mod keys;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use napi::threadsafe_function::ThreadsafeFunctionCallMode;
 use napi::{Env, Error, Result};
 use napi_derive::napi;
 
-use crate::encoding::{Reader, Record, Value, Writer, malformed};
+use crate::encoding::{Encode, Reader, Record, Value, Writer, malformed};
 
 thread_local! {
     /// Shared by all ports of an environment: Jest loads the JavaScript again for each test file.
@@ -82,6 +83,19 @@ impl Port {
     #[napi(catch_unwind)]
     pub fn release_locks(&self) {
         self.engine.release_locks();
+    }
+
+    /// Builds a key from encoded parts, or splits one, and encodes the result.
+    #[napi(catch_unwind)]
+    pub fn convert_key<'env>(
+        &self,
+        env: &'env Env,
+        encoded: BufferSlice<'_>,
+    ) -> Result<BufferSlice<'env>> {
+        let converted = Record::decode(&encoded).and_then(|fields| keys::convert(&fields));
+        let mut out = Writer::default();
+        converted.map_err(thrown)?.encode(&mut out);
+        BufferSlice::copy_from(env, out.0)
     }
 
     /// Removes and returns all answers.

@@ -29,6 +29,7 @@ test("the README's examples run", async (t) => {
     "true 1",
     'user/42 {"name":"Ada"}',
     "true 1",
+    "[ 'general', 'msg', 3 ] null",
     "2 true null",
     "host-1",
     "order/1 null",

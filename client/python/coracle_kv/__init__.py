@@ -18,6 +18,7 @@ from ._errors import (
     ConflictError,
     CoracleError,
     DiskFullError,
+    IndexNotFilledError,
     InvalidArgumentError,
     LockLostError,
     NotAllowedError,
@@ -33,10 +34,12 @@ from ._errors import (
     VersionGoneError,
 )
 from ._feed import Delivery, Queue, Snapshot, Subscription, Task
+from ._indexes import Index
+from ._keys import key, split_key
 from ._locks import AsyncElection, AsyncLock, Election, Lock, PendingLock
 from ._native import Entry, Item
 from ._native import __version__ as __version__
-from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch
+from ._operations import Append, Check, Delete, Increment, Operation, Push, Put, Touch
 from ._results import (
     BatchResult,
     Change,
@@ -46,6 +49,7 @@ from ._results import (
     DeletedRange,
     DeleteProgress,
     Gap,
+    IndexInfo,
     Listing,
     OperationResult,
     Page,
@@ -54,10 +58,12 @@ from ._results import (
     Stats,
     Written,
 )
-from ._transactions import AsyncTransaction, Transaction
-from ._types import Consistency, Data, Duration, Outcome
+from ._transactions import AppendNumber, AsyncTransaction, Transaction
+from ._types import Consistency, Data, Duration, FieldValue, Moment, Outcome
 
 __all__ = [
+    "Append",
+    "AppendNumber",
     "Async",
     "AsyncClient",
     "AsyncElection",
@@ -85,13 +91,18 @@ __all__ = [
     "Duration",
     "Election",
     "Entry",
+    "FieldValue",
     "Gap",
     "Increment",
+    "Index",
+    "IndexInfo",
+    "IndexNotFilledError",
     "InvalidArgumentError",
     "Item",
     "Listing",
     "Lock",
     "LockLostError",
+    "Moment",
     "NotAllowedError",
     "NotFoundError",
     "Operation",
@@ -120,4 +131,6 @@ __all__ = [
     "UnavailableError",
     "VersionGoneError",
     "Written",
+    "key",
+    "split_key",
 ]

@@ -10,14 +10,14 @@ from ._feed import Snapshot
 from ._locks import AsyncElection, AsyncLock, PendingLock
 from ._mailboxes import answer, answer_all, close_if_unused
 from ._native import Entry, Item
-from ._operations import Delete, Increment, Operation, Put, condition
+from ._operations import Delete, Increment, Operation, Put, condition, expiry
 from ._pipeline import Pipeline
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
 from ._scans import scan_items
 from ._shared import SharedCalls
 from ._transactions import AsyncTransaction, transact_async
-from ._types import UNSET, Consistency, Data, Duration, Unset
+from ._types import UNSET, Consistency, Data, Duration, Moment, Unset
 
 T = TypeVar("T")
 
@@ -92,6 +92,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         value: Data,
         *,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         keep_ttl: bool = False,
         if_absent: bool = False,
         if_present: bool = False,
@@ -103,7 +104,9 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
 
         Args:
             ttl: Time until the key expires. Without it, the key no longer expires.
-            keep_ttl: Keeps the key's TTL. `ttl` then applies only if the key was absent.
+            expires_at: Instead of `ttl`: a datetime with a time zone, or an entry's
+                `expires_at_ms`. If that time has passed, the key is absent at once.
+            keep_ttl: Keeps the key's TTL. A new expiry then applies only if the key was absent.
             if_absent: Writes only if the key is absent or expired.
             if_present: Writes only if the key is present.
             if_version: Writes only if the key has this version.
@@ -111,7 +114,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
             timeout: Replaces the client's timeout, retries included.
         """
         when = condition(if_absent, if_version, if_value, if_present)
-        put = ("put", key, value, ttl, keep_ttl, when, None)
+        put = ("put", key, value, ttl, expiry(expires_at), keep_ttl, when, None)
         return Written(*await answer(self._calls.write(put, timeout)))
 
     async def delete(
@@ -136,6 +139,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         by: int = 1,
         *,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         keep_ttl: bool = True,
         timeout: Duration | None = None,
     ) -> int:
@@ -144,10 +148,13 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         Args:
             by: The amount, which may be negative. An absent key counts as 0.
             ttl: Time until the counter expires, if this call creates it.
+            expires_at: Instead of `ttl`: when such a counter expires; see `put`.
             keep_ttl: If false, the counter no longer expires.
             timeout: Replaces the client's timeout, retries included.
         """
-        return await answer(self._calls.increment(key, by, ttl, keep_ttl, timeout))
+        adding = ("increment", key, (by, None, None), ttl, expiry(expires_at), keep_ttl, None, None)
+        total: int = await answer(self._calls.write(adding, timeout))
+        return total
 
     async def batch(
         self, operations: Iterable[Operation], *, timeout: Duration | None = None

@@ -6,7 +6,18 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar
 
 from ._errors import InvalidArgumentError
 from ._native import Call, Calls, Entry, Handle
-from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch, condition_of
+from ._operations import (
+    Append,
+    Check,
+    Delete,
+    Increment,
+    Operation,
+    Push,
+    Put,
+    Touch,
+    condition_of,
+    expiry,
+)
 from ._results import BatchResult, OperationResult
 from ._types import Consistency, Data, Duration
 
@@ -31,6 +42,8 @@ _INSTEAD = {
     "getdel": "use get_and_delete(key)",
     "getset": "use get_and_put(key, value)",
     "expire": "use touch(key, seconds)",
+    "expireat": "use touch(key, None, expires_at=moment)",
+    "xadd": "use append(prefix, value, counter=key)",
     "persist": "use touch(key, None)",
     "ttl": "get the entry, and read entry.expires_at_ms",
     "keys": "use scan(prefix=..., keys_only=True)",
@@ -257,25 +270,35 @@ def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...
     change: tuple[Any, ...]
     match operation:
         case Put():
-            change = ("put", operation.key, operation.value, operation.ttl, operation.keep_ttl)
+            lifetime = _lifetime(operation)
+            change = ("put", operation.key, operation.value, *lifetime, operation.keep_ttl)
         case Touch():
-            change = ("touch", operation.key, None, operation.ttl, False)
+            change = ("touch", operation.key, None, *_lifetime(operation), False)
         case Increment():
             amounts = (operation.by, operation.min, operation.max)
-            change = ("increment", operation.key, amounts, operation.ttl, operation.keep_ttl)
+            lifetime = _lifetime(operation)
+            change = ("increment", operation.key, amounts, *lifetime, operation.keep_ttl)
+        case Append():
+            appended = (operation.value, operation.counter)
+            change = ("append", operation.prefix, appended, *_lifetime(operation), False)
         case Delete():
-            change = ("delete", operation.key, None, None, False)
+            change = ("delete", operation.key, None, None, None, False)
         case Check():
-            change = ("check", operation.key, None, None, False)
+            change = ("check", operation.key, None, None, None, False)
         case Push():
-            return ("push", operation.queue, operation.body, operation.delay, False, None, keyspace)
+            push = ("push", operation.queue, operation.body, operation.delay, None, False)
+            return (*push, None, keyspace)
         case _:
             found = type(operation).__name__
             raise TypeError(
-                f"a batch takes Put, Delete, Increment, Check and Push, or Touch, not {found}"
+                f"a batch takes Put, Delete, Increment, Append, Check, Touch and Push, not {found}"
             )
     own = operation.keyspace
     return (*change, condition_of(operation), keyspace if own is None else own)
+
+
+def _lifetime(operation: Put | Touch | Increment | Append) -> tuple[Duration | None, int | None]:
+    return operation.ttl, expiry(operation.expires_at)
 
 
 def batch_result(version: int | None, mark: str | None, parts: list[Any]) -> BatchResult:

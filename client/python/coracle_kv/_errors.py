@@ -21,7 +21,7 @@ class CoracleError(Exception):
     limit: str | None = None
     """Name of the limit that a node found exceeded."""
     key: str | None = None
-    """Key of a transaction's first false condition, or of a lone increment that has failed."""
+    """Key of a transaction's first false condition, or counter of a failed increment or append."""
     shard: int | None = None
     """Shard of the last attempt."""
     node: int | None = None
@@ -63,7 +63,7 @@ class ClosedError(CoracleError):
 
 
 class NotFoundError(CoracleError):
-    """The keyspace does not exist. An absent key is no error."""
+    """The keyspace or index does not exist. An absent key is no error."""
 
     kind = "NotFound"
 
@@ -80,8 +80,14 @@ class VersionGoneError(CoracleError):
     kind = "VersionGone"
 
 
+class IndexNotFilledError(CoracleError):
+    """The index is still being filled, or was not filled at the version to read."""
+
+    kind = "IndexNotFilled"
+
+
 class ConditionFailedError(CoracleError):
-    """A check of a transaction failed, such as the guard of a lock that has passed on."""
+    """A condition of a transaction failed, or the counter of an append is behind its keys."""
 
     kind = "ConditionFailed"
 

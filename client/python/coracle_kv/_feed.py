@@ -24,6 +24,7 @@ from ._described import (
     stream,
 )
 from ._errors import ClosedError, CoracleError, create_error
+from ._indexes import Index
 from ._mailboxes import answer
 from ._native import Call, Calls, Entry, Item
 from ._results import Change, DeadLetter, DeadTask, Gap, QueueInfo
@@ -102,6 +103,10 @@ class Snapshot(Described[Mode]):
     def keyspace(self, name: str) -> "Snapshot[Mode]":
         """Returns the same snapshot for reads in another keyspace."""
         return Snapshot(self._calls.in_keyspace(name), self._mode, self.version)
+
+    def index(self, name: str) -> Index[Mode]:
+        """Returns an index, whose queries read at this snapshot's version."""
+        return Index(self._calls, self._mode, name, self.version)
 
     @call
     def get(self, key: Data, *, timeout: Duration | None = None) -> Steps[Entry | None]:

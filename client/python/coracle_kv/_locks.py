@@ -16,7 +16,7 @@ from ._mailboxes import answer, wait
 from ._native import Call, Calls, release_locks
 from ._operations import Check, Delete, Operation, Put
 from ._results import BatchResult, Written
-from ._types import Data, Duration
+from ._types import Data, Duration, Moment
 
 # The token, the key and the stored value of a lock.
 _Grant: TypeAlias = tuple[int, bytes, bytes]
@@ -54,11 +54,13 @@ class _BaseLock(Described[Mode]):
         value: Data,
         *,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         keep_ttl: bool = False,
         timeout: Duration | None = None,
     ) -> Steps[Written]:
         """Writes like `Client.put`, in the lock's keyspace. See `batch` for the guard."""
-        return self._guarded([Put(key, value, ttl=ttl, keep_ttl=keep_ttl)], timeout)
+        put = Put(key, value, ttl=ttl, expires_at=expires_at, keep_ttl=keep_ttl)
+        return self._guarded([put], timeout)
 
     @described
     def delete(self, key: Data, *, timeout: Duration | None = None) -> Steps[Written]:

@@ -1,13 +1,34 @@
-"""Defines the operations of `batch` and `pipeline`, and checks conditions."""
+"""Defines the operations of `batch` and `pipeline`, and checks conditions and expiries."""
 
 from dataclasses import KW_ONLY, dataclass
+from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
 from ._errors import InvalidArgumentError
-from ._types import UNSET, Data, Duration, Unset
+from ._types import UNSET, Data, Duration, Moment, Unset
 
 Condition: TypeAlias = tuple[str, object] | None
 """A condition as the native module takes it: the keyword and its argument."""
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+# The nodes take a lower expiry for a mistake, such as seconds. This one passed in 2001.
+_EXPIRY_MS_MIN = 10**12
+
+
+def expiry(expires_at: object) -> int | None:
+    """Returns the argument `expires_at` in milliseconds since 1970."""
+    if expires_at is None or isinstance(expires_at, int):
+        return expires_at
+    if not isinstance(expires_at, datetime):
+        raise TypeError(
+            "expires_at must be a datetime, or an int of milliseconds since 1970, not "
+            f"{type(expires_at).__name__}: pass a span of time as ttl"
+        )
+    if expires_at.utcoffset() is None:
+        raise InvalidArgumentError(
+            "expires_at has no time zone: create it with one, as in datetime.now(UTC)"
+        )
+    return max((expires_at - _EPOCH) // timedelta(milliseconds=1), _EXPIRY_MS_MIN)
 
 
 def condition(
@@ -50,6 +71,7 @@ class Put:
     value: Data
     _: KW_ONLY
     ttl: Duration | None = None
+    expires_at: Moment | None = None
     keep_ttl: bool = False
     if_absent: bool = False
     if_present: bool = False
@@ -87,6 +109,7 @@ class Increment:
     by: int = 1
     _: KW_ONLY
     ttl: Duration | None = None
+    expires_at: Moment | None = None
     keep_ttl: bool = True
     if_absent: bool = False
     if_present: bool = False
@@ -98,6 +121,22 @@ class Increment:
 
     def __post_init__(self) -> None:
         condition_of(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Append:
+    """Stores a value under the next number like `Client.append`. Its result's `counter` is that.
+
+    All appends of a batch must lie in one entity. They are numbered in the order given.
+    """
+
+    prefix: Data
+    value: Data
+    _: KW_ONLY
+    counter: Data
+    ttl: Duration | None = None
+    expires_at: Moment | None = None
+    keyspace: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +163,7 @@ class Touch:
     key: Data
     ttl: Duration | None
     _: KW_ONLY
+    expires_at: Moment | None = None
     keyspace: str | None = None
 
 
@@ -137,13 +177,13 @@ class Push:
     delay: Duration | None = None
 
 
-Operation: TypeAlias = Put | Delete | Increment | Check | Touch | Push
+Operation: TypeAlias = Put | Delete | Increment | Append | Check | Touch | Push
 """One operation of a batch. Without `keyspace`, its key is in the keyspace of the client."""
 
 
-def condition_of(operation: Put | Delete | Increment | Check | Touch) -> Condition:
+def condition_of(operation: Put | Delete | Increment | Append | Check | Touch) -> Condition:
     """Returns an operation's condition, if any."""
-    if isinstance(operation, Touch):
+    if isinstance(operation, Append | Touch):
         return None
     if_absent = False if isinstance(operation, Delete) else operation.if_absent
     return condition(if_absent, operation.if_version, operation.if_value, operation.if_present)

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 from ._base import batch_part
 from ._errors import CoracleError, create_error
 from ._native import Call, Calls
-from ._operations import Check, Delete, Increment, Put, condition_of
+from ._operations import Append, Check, Delete, Increment, Put, condition_of
 from ._results import Written
 
 # Limits the writes of a pipeline that are pending at once: one node's concurrency limit. Later
@@ -76,12 +76,13 @@ def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
         case Delete():
             return calls.delete(operation.key, condition_of(operation), timeout)
         case Increment(min=None, max=None) if condition_of(operation) is None:
-            ttl, keep_ttl = operation.ttl, operation.keep_ttl
-            return calls.increment(operation.key, operation.by, ttl, keep_ttl, timeout)
+            return calls.write((*batch_part(operation)[:-1], None), timeout)
         case Increment() if condition_of(operation) is None:
             raise TypeError("an Increment with bounds needs a batch")
         case Increment() | Check():
             raise TypeError("a Check, or an Increment with a condition, needs a batch")
+        case Append():
+            raise TypeError("an Append needs a batch, which numbers several in the order given")
         case _:
             found = type(operation).__name__
             raise TypeError(f"a pipeline takes Put, Delete and Increment, not {found}")

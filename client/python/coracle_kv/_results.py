@@ -59,7 +59,7 @@ class OperationResult:
     value_left_out: bool
     """Whether `current` has its version but an empty value, as when the response was too large."""
     counter: int
-    """New value of the counter after an applied increment; otherwise 0."""
+    """New value of the counter after an applied increment or append; otherwise 0."""
     expires_at_ms: int | None = None
     """Expiry of that counter, as in `Entry`. Always `None` in a batch over several entities."""
 
@@ -134,9 +134,29 @@ class Listing:
     """One page of `list`."""
 
     items: list[Item]
-    """The items in key order."""
+    """The items in the order of their keys, or of the index."""
     cursor: str | None
     """URL-safe text that continues after this page; `None` if no key follows."""
+
+
+@dataclass(slots=True)
+class IndexInfo:
+    """The definition of an index, and how far it is filled."""
+
+    name: str
+    """The index's name in its keyspace."""
+    fields: list[str]
+    """The fields by which it orders keys."""
+    match: str | None
+    """The pattern of its keys; `None` for all."""
+    filled: bool
+    """Whether it answers queries."""
+    shards: int
+    """Number of shards that hold the keyspace."""
+    shards_filled: int
+    """Number of those that have filled their part."""
+    keys_read: int
+    """Keys that the shards have read to fill it."""
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Describes a scan by items, for both clients and for snapshots."""
+"""Describes a scan by items, for both clients, snapshots and indexes."""
 
 import contextlib
 import time
@@ -18,17 +18,19 @@ def scan_items(
     options: tuple[object, ...],
     resume: object,
     timeout: object,
+    query: tuple[object, ...] | None = None,
 ) -> Items[Item]:
     """Yields the items of all pages. The last of the `options` is the size of a page."""
     is_last = False
     while not is_last:
-        page = yield calls.scan_page(keys, options, resume, timeout, to_end=True)
+        page = yield calls.scan_page(keys, options, resume, timeout, to_end=True, query=query)
         items, _, resume, is_last = page
         due = time.monotonic() + RENEW_AFTER
         for item in items:
             if not is_last and time.monotonic() >= due:
                 # The next page reports an error that persists.
                 with contextlib.suppress(CoracleError):
-                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout, to_end=True)
+                    small = (*options[:-1], 1)
+                    yield calls.scan_page(keys, small, resume, timeout, to_end=True, query=query)
                 due = time.monotonic() + RENEW_AFTER
             yield [item]

@@ -1,12 +1,16 @@
 """Describes the calls that `Client` and `AsyncClient` inherit."""
 
+import inspect
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ._described import Described, Items, Mode, Steps, call, stream
 from ._feed import Queue, Snapshot, Subscription, follow
+from ._indexes import Index
 from ._native import Call, Entry
-from ._results import Change, Counted, Listing, Resolved, Written
-from ._types import Data, Duration
+from ._operations import expiry
+from ._results import Change, Counted, IndexInfo, Listing, Resolved, Written
+from ._types import Data, Duration, Moment
 
 
 def _events(_: Call[Any], batch: list[Any]) -> list[Change | Resolved]:
@@ -14,7 +18,7 @@ def _events(_: Call[Any], batch: list[Any]) -> list[Change | Resolved]:
 
 
 class SharedCalls(Described[Mode]):
-    """The feed, the setup of a service, and the small operations."""
+    """The feed, indexes, the setup of a service, and the small operations."""
 
     @stream
     def watch(
@@ -92,14 +96,99 @@ class SharedCalls(Described[Mode]):
         return bool((yield creating))
 
     @call
+    def create_index(
+        self,
+        name: str,
+        fields: Iterable[str],
+        *,
+        match: str | None = None,
+        on_progress: Callable[[IndexInfo], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> Steps[IndexInfo]:
+        """Declares an index of this keyspace, and waits until it is filled. Writes go on meanwhile.
+
+        A program may repeat this at every start. Another definition under the same name raises
+        `ConflictError`. A keyspace has at most eight indexes.
+
+        Args:
+            fields: One to four, each a member of the JSON value as in `"$.author"`, a part of the
+                key as in `"key[2]"`, or `"entity"`. A key that lacks one is not in the index.
+            match: Only keys of this pattern, in which `*` is any one part: `"*/member/*"`.
+            on_progress: A plain function that gets the index's state after each look at it.
+            timeout: The longest wait, after which `IndexNotFilledError` is raised while the filling
+                goes on. By default, none.
+        """
+        if isinstance(fields, str | bytes | set | frozenset):
+            raise TypeError('fields must be a list, such as ["$.author"]')
+        arguments: dict[str, object] = {"name": name, "fields": [*fields]}
+        opening = self._named("createIndex", timeout, arguments, match=match)
+        try:
+            yield opening
+            while True:
+                info = IndexInfo(*(yield self._named("next", None, {"number": opening.id})))
+                if on_progress is not None and inspect.iscoroutine(result := on_progress(info)):
+                    result.close()
+                    raise TypeError("on_progress is not awaited: pass a plain function")
+                if info.filled:
+                    return info
+        finally:
+            opening.cancel()
+
+    def index(self, name: str) -> Index[Mode]:
+        """Returns an index of this keyspace, to query. The name is checked on use."""
+        return Index(self._calls, self._mode, name)
+
+    @call
+    def indexes(self, *, timeout: Duration | None = None) -> Steps[list[IndexInfo]]:
+        """Returns the indexes of this keyspace, and how far each is filled."""
+        return [IndexInfo(*info) for info in (yield self._named("indexes", timeout, {}))]
+
+    @call
+    def drop_index(self, name: str, *, timeout: Duration | None = None) -> Steps[bool]:
+        """Drops an index, and leaves the keys as they are. Returns false if it does not exist."""
+        return bool((yield self._named("dropIndex", timeout, {"name": name})))
+
+    @call
+    def append(
+        self,
+        prefix: Data,
+        value: Data,
+        *,
+        counter: Data,
+        ttl: Duration | None = None,
+        expires_at: Moment | None = None,
+        timeout: Duration | None = None,
+    ) -> Steps[int]:
+        """Stores a value under the prefix and the counter's next number, and returns that number.
+
+        Numbers have no gaps, and rise in the order of the commits. If the new key exists, the
+        counter is behind its keys: nothing is written, and `ConditionFailedError` is raised.
+
+        Args:
+            prefix: The key up to its number, which gets 20 digits, as from the function `key`.
+            counter: The key that holds the last number. It must share the prefix's entity.
+            ttl: Time until the value expires. The counter keeps its own expiry.
+            expires_at: Instead of `ttl`: when the value expires; see `put`.
+            timeout: Replaces the client's timeout, retries included.
+        """
+        append = ("append", prefix, (value, counter), ttl, expiry(expires_at), False, None, None)
+        return int((yield self._calls.write(append, timeout)))
+
+    @call
     def touch(
-        self, key: Data, ttl: Duration | None, *, timeout: Duration | None = None
+        self,
+        key: Data,
+        ttl: Duration | None,
+        *,
+        expires_at: Moment | None = None,
+        timeout: Duration | None = None,
     ) -> Steps[Written]:
         """Sets a key's TTL, or removes it with `None`. The result is false if the key is absent.
 
-        The key keeps its value, and gets a new version.
+        The key keeps its value, and gets a new version. To set a time instead, pass `None` and
+        `expires_at`; see `put`.
         """
-        touch = ("touch", key, None, ttl, False, None, None)
+        touch = ("touch", key, None, ttl, expiry(expires_at), False, None, None)
         return Written(*(yield self._calls.write(touch, timeout)))
 
     @call
@@ -109,11 +198,15 @@ class SharedCalls(Described[Mode]):
         value: Data,
         *,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         timeout: Duration | None = None,
     ) -> Steps[Entry | None]:
         """Writes like `put`, and returns the entry that it replaced."""
         arguments: dict[str, object] = {"key": key, "value": value}
-        replaced: Entry | None = yield self._named("getAndPut", timeout, arguments, ttl=ttl)
+        putting = self._named(
+            "getAndPut", timeout, arguments, ttl=ttl, expires_at=expiry(expires_at)
+        )
+        replaced: Entry | None = yield putting
         return replaced
 
     @call
@@ -131,6 +224,7 @@ class SharedCalls(Described[Mode]):
         min: int | None = None,
         max: int | None = None,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         timeout: Duration | None = None,
     ) -> Steps[int | None]:
         """Adds like `increment`, unless the sum would be below `min` or above `max`.
@@ -138,7 +232,8 @@ class SharedCalls(Described[Mode]):
         Returns the new value, or `None` if nothing changed. Test with `is None`, since 0 is false.
         """
         arguments: dict[str, object] = {"key": key, "by": by}
-        adding = self._named("incrementWithin", timeout, arguments, min=min, max=max, ttl=ttl)
+        options = {"min": min, "max": max, "ttl": ttl, "expires_at": expiry(expires_at)}
+        adding = self._named("incrementWithin", timeout, arguments, **options)
         total: int | None = yield adding
         return total
 
@@ -151,6 +246,7 @@ class SharedCalls(Described[Mode]):
         min: int | None = None,
         max: int | None = None,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         timeout: Duration | None = None,
     ) -> Steps[Counted]:
         """Adds like `increment_within`, and also returns the key's expiry, as a rate limiter needs.
@@ -159,7 +255,8 @@ class SharedCalls(Described[Mode]):
         a limit always ends.
         """
         arguments: dict[str, object] = {"key": key, "by": by}
-        adding = self._named("tryIncrement", timeout, arguments, min=min, max=max, ttl=ttl)
+        options = {"min": min, "max": max, "ttl": ttl, "expires_at": expiry(expires_at)}
+        adding = self._named("tryIncrement", timeout, arguments, **options)
         return Counted(*(yield adding))
 
     @call
@@ -181,6 +278,5 @@ class SharedCalls(Described[Mode]):
             limit: The most items to return, from 1 to 10,000.
             cursor: The `cursor` of the previous page. It does not expire.
         """
-        shape: dict[str, object] = {"limit": limit, "reverse": reverse, "keys_only": keys_only}
-        keys = {"prefix": prefix, "start": start, "end": end}
-        return Listing(*(yield self._named("list", timeout, shape, cursor=cursor, **keys)))
+        keys, options = (start, end, prefix), (limit, reverse, keys_only, None, None)
+        return Listing(*(yield self._calls.listing(keys, options, cursor, timeout)))

@@ -6,14 +6,14 @@ import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from types import FrameType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, NoReturn, Self, TypeVar, cast
 
 from ._base import batch_part, key_list
 from ._errors import InvalidArgumentError
 from ._mailboxes import answer, wait
 from ._native import Call, Calls, Entry, Item
-from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch
-from ._types import Data, Duration
+from ._operations import Append, Check, Delete, Increment, Operation, Push, Put, Touch
+from ._types import UNSET, Data, Duration, Moment, Unset
 
 T = TypeVar("T")
 
@@ -22,23 +22,54 @@ T = TypeVar("T")
 SETTLING_TURNS = 3
 
 
+class AppendNumber:
+    """The number of an append in a transaction, which only the commit draws.
+
+    Return it from the function, and read its `value` after `transact`.
+    """
+
+    def __init__(self, drawn: list[int]) -> None:
+        self._drawn = drawn
+
+    @property
+    def value(self) -> int:
+        """The number. Raises `InvalidArgumentError` unless the append's run has committed."""
+        if not self._drawn:
+            raise InvalidArgumentError(
+                "an append has no number before its run commits: return it from the function, and "
+                "read it after transact"
+            )
+        return self._drawn[0]
+
+    def __int__(self) -> int:
+        return self.value
+
+    def __str__(self) -> str:
+        # Within the run, a key or value that is formatted from it must fail.
+        return str(self.value)
+
+    def __repr__(self) -> str:
+        return f"<AppendNumber {self._drawn[0] if self._drawn else 'not committed'}>"
+
+
 class _Run:
     """One run of a function. Its writes travel with its next call."""
 
     def __init__(self, calls: Calls, number: int) -> None:
         self._calls, self._number = calls, number
-        self._writes: list[tuple[Any, ...]] = []
+        # Each write, and for an append the list that gets its number.
+        self._writes: list[tuple[tuple[Any, ...], list[int] | None]] = []
         # The number of writes that the native thread is known to have.
         self._delivered = 0
         self._open_reads: set[object] = set()
         self.has_ended = False
 
-    def add(self, calls: Calls, operation: Operation) -> None:
+    def add(self, calls: Calls, operation: Operation, drawn: list[int] | None = None) -> None:
         self._check_running()
         part = batch_part(operation, calls.name)
         # Preparing a call checks the arguments, so that a mistake raises on its own line.
         self._calls.batch([part], None)
-        self._writes.append(_copied(part))
+        self._writes.append((_copied(part), drawn))
 
     @contextlib.contextmanager
     def reading(self) -> Generator[tuple[int, int, list[tuple[Any, ...]]], None, None]:
@@ -60,16 +91,22 @@ class _Run:
                 "await every task and join every thread that uses tx"
             )
 
-    def finish(self, *, has_failed: bool) -> Call[bool]:
-        """Prepares the call that ends the run, and answers whether another follows."""
+    def finish(self, *, has_failed: bool) -> Call[list[int] | None]:
+        """Prepares the call that ends the run. It answers `None` if another follows."""
         self.has_ended = True
         skipped, writes = self._undelivered()
         return self._calls.finish(self._number, skipped, writes, has_failed)
 
+    def number_appends(self, numbers: list[int]) -> None:
+        """Takes the answer to the `finish` that has committed."""
+        appends = (drawn for _, drawn in self._writes if drawn is not None)
+        for drawn, number in zip(appends, numbers, strict=False):
+            drawn.append(number)
+
     def _undelivered(self) -> tuple[int, list[tuple[Any, ...]]]:
         # Each attribute is read once, because the function's other threads may change both.
         skipped = self._delivered
-        return skipped, self._writes[skipped:]
+        return skipped, [part for part, _ in self._writes[skipped:]]
 
     def _check_running(self) -> None:
         if self.has_ended:
@@ -89,21 +126,62 @@ class _BaseTransaction:
         return type(self)(self._run, self._calls.in_keyspace(name))
 
     def put(
-        self, key: Data, value: Data, *, ttl: Duration | None = None, keep_ttl: bool = False
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        expires_at: Moment | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        keyspace: str | None = None,
     ) -> None:
-        """Writes a value at the commit. See `Client.put` for `ttl` and `keep_ttl`."""
-        self._run.add(self._calls, Put(key, value, ttl=ttl, keep_ttl=keep_ttl))
+        """Writes a value at the commit, with the options of `Put`. See `check` for conditions."""
+        put = Put(
+            key,
+            value,
+            ttl=ttl,
+            expires_at=expires_at,
+            keep_ttl=keep_ttl,
+            if_absent=if_absent,
+            if_present=if_present,
+            if_version=if_version,
+            if_value=if_value,
+            keyspace=keyspace,
+        )
+        self._run.add(self._calls, put)
 
-    def touch(self, key: Data, ttl: Duration | None) -> None:
-        """Sets a key's TTL at the commit, or removes it with `None`.
+    def touch(
+        self,
+        key: Data,
+        ttl: Duration | None,
+        *,
+        expires_at: Moment | None = None,
+        keyspace: str | None = None,
+    ) -> None:
+        """Sets a key's expiry at the commit, like `Client.touch`.
 
         If the key is absent then, `transact` raises `ConditionFailedError`.
         """
-        self._run.add(self._calls, Touch(key, ttl))
+        self._run.add(self._calls, Touch(key, ttl, expires_at=expires_at, keyspace=keyspace))
 
-    def delete(self, key: Data) -> None:
-        """Deletes a key at the commit."""
-        self._run.add(self._calls, Delete(key))
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_present: bool = False,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        keyspace: str | None = None,
+    ) -> None:
+        """Deletes a key at the commit. A condition acts as in `check`."""
+        delete = Delete(
+            key, if_present=if_present, if_version=if_version, if_value=if_value, keyspace=keyspace
+        )
+        self._run.add(self._calls, delete)
 
     def increment(
         self,
@@ -113,15 +191,63 @@ class _BaseTransaction:
         min: int | None = None,
         max: int | None = None,
         ttl: Duration | None = None,
+        expires_at: Moment | None = None,
         keep_ttl: bool = True,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        keyspace: str | None = None,
     ) -> None:
-        """Adds to a counter at the commit, like `Client.increment`.
+        """Adds to a counter at the commit, with the options of `Increment`.
 
         It does not read the key, so other writers cause no further run. A later `get` or `scan`
-        shows the sum, and does read it. If the sum at the commit is below `min` or above `max`,
-        `transact` raises `ConditionFailedError`.
+        shows the sum, and does read it. If the sum at the commit is below `min` or above `max`, or
+        a condition is false, `transact` raises `ConditionFailedError`.
         """
-        self._run.add(self._calls, Increment(key, by, min=min, max=max, ttl=ttl, keep_ttl=keep_ttl))
+        increment = Increment(
+            key,
+            by,
+            min=min,
+            max=max,
+            ttl=ttl,
+            expires_at=expires_at,
+            keep_ttl=keep_ttl,
+            if_absent=if_absent,
+            if_present=if_present,
+            if_version=if_version,
+            if_value=if_value,
+            keyspace=keyspace,
+        )
+        self._run.add(self._calls, increment)
+
+    def append(
+        self,
+        prefix: Data,
+        value: Data,
+        *,
+        counter: Data,
+        ttl: Duration | None = None,
+        expires_at: Moment | None = None,
+        keyspace: str | None = None,
+    ) -> AppendNumber:
+        """Appends at the commit, like `Client.append`. All appends of a run must share an entity.
+
+        Other appends cause no further run. This run can no longer read the counter or its keys.
+        """
+        append = Append(
+            prefix, value, counter=counter, ttl=ttl, expires_at=expires_at, keyspace=keyspace
+        )
+        drawn: list[int] = []
+        self._run.add(self._calls, append, drawn)
+        return AppendNumber(drawn)
+
+    def index(self, name: str) -> NoReturn:
+        """Raises `InvalidArgumentError`, because a commit cannot check that a query still holds."""
+        raise InvalidArgumentError(
+            f"a transaction cannot query the index {name!r}: query before it, or from snapshot(), "
+            "and get the keys in the transaction"
+        )
 
     def push(self, queue: str, body: Data, *, delay: Duration | None = None) -> None:
         """Adds a task to a queue at the commit. It is due then, or after `delay`."""
@@ -130,7 +256,7 @@ class _BaseTransaction:
     def check(self, condition: Check) -> None:
         """Commits only if the condition, such as a lock's `guard()`, holds.
 
-        Otherwise `transact` raises `ConditionFailedError`.
+        Otherwise `transact` raises `ConditionFailedError`. The run's own writes do not count.
         """
         if not isinstance(condition, Check):  # pyright: ignore[reportUnnecessaryIsInstance]
             found = type(condition).__name__
@@ -203,14 +329,15 @@ def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object
                 result = function(Transaction(run, calls))
                 run.refuse_open_reads()
             except Exception:
-                if not wait(run.finish(has_failed=True)):
+                if wait(run.finish(has_failed=True)) is not None:
                     raise
                 continue
             finally:
                 run.has_ended = True
             _refuse_coroutine(result)
             _refuse_generator(result)
-            if not wait(run.finish(has_failed=False)):
+            if (numbers := wait(run.finish(has_failed=False))) is not None:
+                run.number_appends(numbers)
                 return result
     finally:
         begin.cancel()
@@ -231,13 +358,14 @@ async def transact_async(
                     await asyncio.sleep(0)
                     run.refuse_open_reads()
             except Exception:
-                if not await answer(run.finish(has_failed=True)):
+                if await answer(run.finish(has_failed=True)) is not None:
                     raise
                 continue
             finally:
                 run.has_ended = True
             _refuse_generator(result)
-            if not await answer(run.finish(has_failed=False)):
+            if (numbers := await answer(run.finish(has_failed=False))) is not None:
+                run.number_appends(numbers)
                 return result
     finally:
         begin.cancel()

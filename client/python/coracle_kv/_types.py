@@ -1,7 +1,8 @@
 """Names the types of arguments."""
 
 import enum
-from datetime import timedelta
+from datetime import datetime, timedelta
+from decimal import Decimal
 from typing import Final, Literal, TypeAlias
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
@@ -9,6 +10,12 @@ Data: TypeAlias = str | bytes | bytearray | memoryview
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a timedelta."""
+
+Moment: TypeAlias = datetime | int
+"""A datetime with a time zone, or milliseconds since 1970, such as an entry's `expires_at_ms`."""
+
+FieldValue: TypeAlias = Data | bool | int | float | Decimal
+"""A value in a query of an index. It matches only fields of its kind: text, boolean or number."""
 
 Consistency: TypeAlias = Literal["linearizable", "session", "any"]
 """What a read sees: every acknowledged write, all that this client has seen, or any state."""
@@ -18,7 +25,7 @@ Outcome: TypeAlias = Literal["not_applied", "applied", "unknown"]
 
 
 class Unset(enum.Enum):
-    """The default of a condition. `None` cannot be it: a forgotten `None` must be refused."""
+    """The default of a condition or bound, so that a forgotten `None` can be refused."""
 
     UNSET = enum.auto()
 

@@ -50,9 +50,8 @@ pub(crate) fn convert(
         }
         Ok(Answer::Leader(Some(value))) => PyBytes::new(py, &value).into_py_any(py),
         Ok(Answer::Begun(number)) => number.into_py_any(py),
-        Ok(Answer::Lost(flag) | Answer::Released(flag) | Answer::Again(flag)) => {
-            flag.into_py_any(py)
-        }
+        Ok(Answer::Lost(flag) | Answer::Released(flag)) => flag.into_py_any(py),
+        Ok(Answer::Finished(appended)) => appended.into_py_any(py),
         Ok(Answer::Value(answer)) => value(py, answer),
     }
 }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_bridge::{ARGUMENTS, Condition, Consistency, Range, Type, Value, Version, options};
+use coracle_bridge::{
+    ARGUMENTS, Condition, Consistency, FieldValue, Query, Range, Type, Value, Version, options,
+};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString};
+use pyo3::types::{PyBool, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
 
 use crate::failure::{invalid, refused};
 
@@ -15,6 +17,9 @@ pub(crate) type Object<'py> = Bound<'py, PyAny>;
 
 /// The start, end and prefix of a range.
 pub(crate) type Bounds<'py> = (Object<'py>, Object<'py>, Object<'py>);
+
+/// The index, leading values, bounds `gt`, `gte`, `lt` and `lte`, and `left_out` of a query.
+pub(crate) type Selection<'py> = (Object<'py>, Vec<Object<'py>>, [Object<'py>; 4], bool);
 
 /// The keyword of a condition and its argument.
 pub(crate) type When<'py> = Option<(Bound<'py, PyString>, Object<'py>)>;
@@ -141,6 +146,31 @@ pub(crate) fn range((start, end, prefix): &Bounds<'_>) -> PyResult<Range> {
     })
 }
 
+/// Converts a query.
+pub(crate) fn query((index, equal, bounds, left_out): Selection<'_>) -> PyResult<Box<Query>> {
+    let [gt, gte, lt, lte] = bounds.map(|bound| optional("a bound", &bound, field_value));
+    Ok(Box::new(Query {
+        index: text("the index's name", &index)?,
+        equal: equal.iter().map(|it| field_value("a value", it)).collect::<PyResult<_>>()?,
+        gt: gt?,
+        gte: gte?,
+        lt: lt?,
+        lte: lte?,
+        left_out,
+    }))
+}
+
+/// Converts a value from `_indexes.py`, which passes a number as a tuple of its decimal text.
+fn field_value(name: &str, object: &Object<'_>) -> PyResult<FieldValue> {
+    if let Ok(number) = object.cast::<PyTuple>() {
+        text(name, &number.get_item(0)?).map(FieldValue::Number)
+    } else if object.is_instance_of::<PyBool>() {
+        flag(name, object).map(FieldValue::Bool)
+    } else {
+        data(name, object).map(FieldValue::Text)
+    }
+}
+
 /// Converts an argument of a call by name.
 pub(crate) fn named(name: &str, object: &Object<'_>) -> PyResult<(&'static str, Value)> {
     let Some(&(name, _, kind)) = ARGUMENTS.iter().find(|(known, ..)| *known == name) else {
@@ -153,12 +183,19 @@ pub(crate) fn named(name: &str, object: &Object<'_>) -> PyResult<(&'static str, 
         Type::Version => Value::Version(version(name, object)?),
         Type::Duration => Value::Duration(duration(name, object)?),
         Type::Text => Value::Text(text(name, object)?),
+        Type::Texts => {
+            let items: Vec<Object<'_>> = object.extract()?;
+            let name = format!("each of {name}");
+            let texts = items.iter().map(|item| text(&name, item).map(Value::Text));
+            Value::List(texts.collect::<PyResult<_>>()?)
+        }
         Type::Bytes => Value::Bytes(data(name, object)?),
     };
     Ok((name, value))
 }
 
-fn wrong_type(name: &str, expected: &str, object: &Object<'_>) -> PyErr {
+/// Returns the error for an argument of another type.
+pub(crate) fn wrong_type(name: &str, expected: &str, object: &Object<'_>) -> PyErr {
     PyTypeError::new_err(format!("{name} must be {expected}, not {}", type_name(object)))
 }
 

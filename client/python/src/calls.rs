@@ -11,8 +11,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
 use crate::arguments::{
-    self, Bounds, Object, When, condition, data, duration, flag, integer, optional, range, text,
-    text_or_bytes, version,
+    self, Bounds, Object, Selection, When, condition, data, duration, flag, integer, optional,
+    query, range, text, text_or_bytes, version,
 };
 use crate::failure::refused;
 use crate::handle::Handle;
@@ -26,9 +26,10 @@ type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 /// The `limit`, `reverse`, `keys_only`, `at` and `page_bytes` of a scan.
 type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
-/// The kind, key, value or amount, `ttl`, `keep_ttl`, condition and keyspace of an operation.
+/// An operation's kind, key, value or amount, `ttl`, expiry, `keep_ttl`, condition and keyspace.
 type Part<'py> = (
     Bound<'py, PyString>,
+    Object<'py>,
     Object<'py>,
     Object<'py>,
     Object<'py>,
@@ -163,20 +164,6 @@ impl Calls {
         self.timed(Kind::Write(operation(key, Action::Delete, when)?), timeout)
     }
 
-    fn increment(
-        &self,
-        key: &Object<'_>,
-        by: &Object<'_>,
-        ttl: &Object<'_>,
-        keep_ttl: &Object<'_>,
-        timeout: &Object<'_>,
-    ) -> PyResult<Call> {
-        self.timed(
-            Kind::Write(operation(key, increment(by, ttl, keep_ttl, [None; 2])?, None)?),
-            timeout,
-        )
-    }
-
     fn batch(&self, parts: Vec<Part<'_>>, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Batch(operations(parts)?), timeout)
     }
@@ -196,7 +183,7 @@ impl Calls {
         self.timed(Kind::Named(Named { call, arguments: given.collect::<PyResult<_>>()? }), timeout)
     }
 
-    #[pyo3(signature = (bounds, options, resume, timeout, to_end = false))]
+    #[pyo3(signature = (bounds, options, resume, timeout, to_end = false, query = None))]
     fn scan_page(
         &self,
         bounds: Bounds<'_>,
@@ -204,19 +191,24 @@ impl Calls {
         resume: &Object<'_>,
         timeout: &Object<'_>,
         to_end: bool,
+        query: Option<Selection<'_>>,
     ) -> PyResult<Call> {
-        let (limit, reverse, keys_only, at, page_bytes) = &options;
-        let scan = Scan {
-            range: range(&bounds)?,
-            limit: optional("limit", limit, integer)?,
-            reverse: flag("reverse", reverse)?,
-            keys_only: flag("keys_only", keys_only)?,
-            at: optional("at", at, version)?,
-            page_bytes: optional("page_bytes", page_bytes, integer)?,
-            resume_token: optional("resume", resume, data)?.unwrap_or_default(),
-            to_end,
-        };
+        let resume_token = optional("resume", resume, data)?.unwrap_or_default();
+        let scan = Scan { resume_token, to_end, ..scan(&bounds, query, &options)? };
         self.timed(Kind::ScanPage(scan), timeout)
+    }
+
+    #[pyo3(signature = (bounds, options, cursor, timeout, query = None))]
+    fn listing(
+        &self,
+        bounds: Bounds<'_>,
+        options: ScanOptions<'_>,
+        cursor: &Object<'_>,
+        timeout: &Object<'_>,
+        query: Option<Selection<'_>>,
+    ) -> PyResult<Call> {
+        let cursor = optional("cursor", cursor, text)?;
+        self.timed(Kind::List(scan(&bounds, query, &options)?, cursor), timeout)
     }
 
     fn delete_range(
@@ -388,7 +380,7 @@ impl Calls {
 
 fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
     let operations =
-        parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
+        parts.into_iter().map(|(kind, key, argument, ttl, expiry, keep_ttl, when, keyspace)| {
             let action = match kind.to_str()? {
                 "put" if flag("keep_ttl", &keep_ttl)? => Action::PutKeepTtl {
                     value: data("value", &argument)?,
@@ -402,6 +394,11 @@ fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
                     let bounds = [optional("min", &min, integer)?, optional("max", &max, integer)?];
                     increment(&by, &ttl, &keep_ttl, bounds)?
                 }
+                "append" => {
+                    let (value, counter): (Object<'_>, Object<'_>) = argument.extract()?;
+                    let (value, counter) = (data("value", &value)?, data("counter", &counter)?);
+                    Action::Append { counter, value, ttl: optional("ttl", &ttl, duration)? }
+                }
                 "delete" => Action::Delete,
                 "push" => {
                     let delay = optional("delay", &ttl, duration)?;
@@ -410,7 +407,8 @@ fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
                 _ => Action::Check,
             };
             let keyspace = optional("keyspace", &keyspace, text)?;
-            Ok(Operation { keyspace, ..operation(&key, action, when)? })
+            let expires_at_ms = optional("expires_at", &expiry, integer)?;
+            Ok(Operation { keyspace, expires_at_ms, ..operation(&key, action, when)? })
         });
     operations.collect()
 }
@@ -421,7 +419,8 @@ fn acquire(name: &Object<'_>, ttl: &Object<'_>, waits: bool) -> PyResult<Acquire
 }
 
 fn operation(key: &Object<'_>, action: Action, when: When<'_>) -> PyResult<Operation> {
-    Ok(Operation { keyspace: None, key: data("key", key)?, action, condition: condition(when)? })
+    let (key, condition) = (data("key", key)?, condition(when)?);
+    Ok(Operation { keyspace: None, key, action, condition, expires_at_ms: None })
 }
 
 fn put(value: &Object<'_>, ttl: &Object<'_>) -> PyResult<Action> {
@@ -439,6 +438,23 @@ fn increment(
         ttl: optional("ttl", ttl, duration)?,
         keep_ttl: flag("keep_ttl", keep_ttl)?,
         bounds,
+    })
+}
+
+fn scan(
+    bounds: &Bounds<'_>,
+    selection: Option<Selection<'_>>,
+    (limit, reverse, keys_only, at, page_bytes): &ScanOptions<'_>,
+) -> PyResult<Scan> {
+    Ok(Scan {
+        range: range(bounds)?,
+        query: selection.map(query).transpose()?,
+        limit: optional("limit", limit, integer)?,
+        reverse: flag("reverse", reverse)?,
+        keys_only: flag("keys_only", keys_only)?,
+        at: optional("at", at, version)?,
+        page_bytes: optional("page_bytes", page_bytes, integer)?,
+        ..Scan::default()
     })
 }
 

@@ -14,6 +14,7 @@
 mod collector;
 mod failure;
 mod arguments;
+mod keys;
 mod engine;
 mod entry;
 mod answer;
@@ -36,6 +37,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<calls::Calls>()?;
     module.add_class::<mailbox::Mailbox>()?;
     module.add_class::<memory::Cluster>()?;
+    module.add_function(wrap_pyfunction!(keys::join_key, module)?)?;
+    module.add_function(wrap_pyfunction!(keys::split_key, module)?)?;
     module.add_function(wrap_pyfunction!(engine::release_locks, module)?)?;
     module.add_function(wrap_pyfunction!(engine::pause, module)?)?;
     module.add_function(wrap_pyfunction!(engine::resume, module)?)?;

@@ -1,6 +1,8 @@
 """Starts real nodes from the program that `$CORACLE_PROGRAM` names."""
 
+import asyncio
 import contextlib
+import itertools
 import os
 import re
 import subprocess
@@ -10,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from coracle_kv import AsyncClient, Client
 
 # An installed package registers the plugin under the same name; a checkout has no entry point.
 pytest_plugins = ["coracle_kv.pytest_plugin"]
@@ -20,6 +23,8 @@ DEADLINE_SECONDS = 120
 # A node chooses its ports and logs them, so that no other process can take them first.
 ANY_PORT = "127.0.0.1:0"
 LISTENING = re.compile(r'"client":"(.*?)","peer":"(.*?)","http":"(.*?)"')
+
+NAMES = (f"feed-{number}" for number in itertools.count())
 
 
 @dataclass
@@ -113,3 +118,18 @@ def secured_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]
     """A node that requires TLS and grants. Its folder has `trust.pem` and `ca.pem`."""
     with start_server(tmp_path_factory.mktemp("secured"), secured=True) as node:
         yield node
+
+
+@pytest.fixture(params=["memory", "node"])
+def clients(request, coracle):
+    """A blocking client and one for asyncio, in a new keyspace."""
+    if request.param == "memory":
+        pair = coracle.client(), coracle.async_client()
+    else:
+        seeds = request.getfixturevalue("server").seeds
+        pair = Client(seeds, timeout=30), AsyncClient(seeds, timeout=30)
+    name = next(NAMES)
+    assert pair[0].create_keyspace(name, entity="delimiter:/")
+    yield pair[0].keyspace(name), pair[1].keyspace(name), name
+    pair[0].close()
+    asyncio.run(pair[1].close())

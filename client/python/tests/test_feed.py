@@ -24,23 +24,6 @@ from coracle_kv import (
 from coracle_kv.testing import MemoryCluster
 from programs import run, until
 
-NAMES = (f"feed-{number}" for number in itertools.count())
-
-
-@pytest.fixture(params=["memory", "node"])
-def clients(request, coracle):
-    """A blocking client and one for asyncio, in a new keyspace."""
-    if request.param == "memory":
-        pair = coracle.client(), coracle.async_client()
-    else:
-        seeds = request.getfixturevalue("server").seeds
-        pair = Client(seeds, timeout=30), AsyncClient(seeds, timeout=30)
-    name = next(NAMES)
-    assert pair[0].create_keyspace(name, entity="delimiter:/")
-    yield pair[0].keyspace(name), pair[1].keyspace(name), name
-    pair[0].close()
-    asyncio.run(pair[1].close())
-
 
 def test_a_keyspace_is_created_once_and_keeps_its_rule(clients):
     kv, _, name = clients

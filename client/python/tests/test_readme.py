@@ -33,6 +33,7 @@ def example(word):
 OUTPUTS = {
     "seat/7": 'reserved\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.gather": "True ['7/events', '7/state']\n",
+    'channels.index("by-author")': "[('general', 'msg', 3)]\n",
     "mails.stop": "Welcome, Ada\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",

@@ -193,7 +193,7 @@ def test_no_finalizer_runs_inside_the_native_module(coracle):
     kv, mailbox, answers, inside = coracle.client(), _native.Mailbox(False, 1), [], []
     # More tuples than the interpreter keeps for reuse.
     for _ in range(5):
-        check = ("check", "k", None, None, False, ABSENT, None)
+        check = ("check", "k", None, None, None, False, ABSENT, None)
         mailbox.submit(kv._calls.batch([check] * 1000, None))
 
     def take():

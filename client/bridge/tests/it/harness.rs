@@ -101,7 +101,7 @@ pub(crate) fn bytes(text: &str) -> Bytes {
 }
 
 pub(crate) fn operation(key: &str, action: Action) -> Operation {
-    Operation { keyspace: None, key: bytes(key), action, condition: None }
+    Operation { keyspace: None, key: bytes(key), action, condition: None, expires_at_ms: None }
 }
 
 pub(crate) fn put(key: &str, value: &str) -> Operation {

@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coracle_bridge::{
-    Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Engine, Failure, Handle, Kind,
-    ReadOptions, Secret, Settings, Version, options,
+    Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Engine, Failure, FieldValue,
+    Handle, Kind, Operation, Query, ReadOptions, Scan, Secret, Settings, Version, options,
 };
 
 use crate::harness::{Caller, bytes, eventually, failure_of, get, operation, start};
@@ -86,6 +86,13 @@ fn contradictory_options_are_refused_at_submission() {
     refuses("no consistency level", read(Some(Consistency::Any), None, Some(String::new())));
     refuses("ttl is zero", Kind::Batch(vec![count(Some(Duration::ZERO), true)]));
     refuses("both set a TTL", Kind::Write(count(Some(Duration::MAX), false)));
+    let until =
+        |at_ms, ttl| Kind::Write(Operation { expires_at_ms: Some(at_ms), ..count(ttl, true) });
+    refuses("expiry is zero", until(0, None));
+    refuses("a time of expiry exclude", until(1, Some(Duration::MAX)));
+    let bound = Some(FieldValue::Bool(true));
+    let query = Some(Box::new(Query { lt: bound.clone(), lte: bound, ..Query::default() }));
+    refuses("lt and lte", Kind::List(Scan { query, ..Scan::default() }, None));
     refuses("needs a condition", Kind::Write(operation("k", Action::Check)));
     let delete = |mode, step_keys| DeleteRange { mode, step_keys, ..DeleteRange::default() };
     refuses("no steps", Kind::DeleteRange(delete(DeleteMode::Atomic, Some(1))));
