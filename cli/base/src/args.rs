@@ -8,7 +8,9 @@ use coracle_client::EntityRule;
 use coracle_proto::units::parse_duration;
 
 mod values;
+mod time;
 mod data;
+mod index;
 mod lock;
 mod feed;
 mod files;
@@ -16,7 +18,6 @@ mod top;
 mod server;
 mod cluster;
 mod access;
-mod time;
 mod source;
 mod backup;
 mod restore;
@@ -28,6 +29,7 @@ mod regions;
 mod scale;
 pub mod tips;
 
+pub use self::time::parse_expiry;
 pub use crate::options::{ColorMode, Format, Global};
 pub use access::{
     Access, Amounts, Audited, Cert, Erase, Explain, GrantScope, Issuer, IssuerArgs, Limit, Token,
@@ -39,12 +41,13 @@ pub use cluster::{
 };
 pub use coracle_backup::location::At;
 pub use data::{
-    Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
-    Touch, parse_increment,
+    Addressing, Append, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan,
+    ScanOptions, SessionFile, Touch, parse_increment,
 };
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, ListTasks, Queue, RingOf, Subscription, Watch};
 pub use files::{Accept, Column, Escapes, Export, ExportFormat, Import, RecordFormat, Table};
+pub use index::{CreateIndex, Index, QueryIndex};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
 pub use regions::{LayoutArgs, Region, Ring};
@@ -106,6 +109,14 @@ pub enum Command {
              is not an integer is left unchanged (exit code 2).\nThe key keeps its time \
              to live, unless --no-ttl is given.")]
     Increment(Increment),
+    /// Store a value under the next number of a counter, and print that number
+    #[command(after_help = "Examples:\n  \
+        coracle keyspace create channels --entity delimiter:/\n  \
+        coracle append -k channels general/msg/ hello --counter general/last\n  \
+        coracle scan -k channels --prefix general/msg/\n\nThe numbers begin at 1, have no gaps, \
+        and rise in the order of the writes. Exits with code 8\nif the numbered key exists, \
+        because the counter is behind its keys.")]
+    Append(Append),
     /// Change a key's time to live
     #[command(after_help = "Examples:\n  \
          coracle touch session/7 --ttl 30m\n  \
@@ -123,12 +134,13 @@ pub enum Command {
          coracle batch 'delete cart/7' 'put 17 paid -k orders --if-absent' 'push mails 17'\n  \
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
          put KEY VALUE [--ttl TIME] [--keep-ttl]\n  \
+         append PREFIX VALUE --counter KEY [--ttl TIME]\n  \
          touch KEY --ttl TIME\n  \
          delete KEY\n  \
          increment KEY [BY] [--ttl TIME] [--no-ttl] [--min N] [--max N]\n  \
          check KEY                   only checks a condition\n  \
-         push QUEUE BODY [--delay TIME]\n\nAll but push accept -k KEYSPACE and one \
-         condition:\n\
+         push QUEUE BODY [--delay TIME]\n\n--expires-at WHEN can replace --ttl. All but push \
+         accept -k KEYSPACE.\nAll but push and append accept one condition:\n\
          --if-absent, --if-present, --if-version VERSION or --if-value VALUE.\nIf any condition \
          fails, nothing changes (exit code 8).\nUse '…' or \"…\" around arguments \
          that contain\nspaces or start with -- or a quote. A batch is fastest if its keys have the same \
@@ -147,6 +159,9 @@ pub enum Command {
         coracle scan --start a --end b --keys-only\n  \
         coracle scan --prefix user/ -o jsonl | jq .key")]
     Scan(Scan),
+    /// Create, list, drop and query indexes
+    #[command(subcommand)]
+    Index(Index),
     /// Import records from a file
     #[command(after_help = "Examples:\n  \
         coracle import users.ndjson --resume users.state\n  \
@@ -499,11 +514,13 @@ pub const GROUPS: &[(&str, &[&str])] = &[
             "put",
             "get",
             "increment",
+            "append",
             "touch",
             "delete",
             "batch",
             "delete-range",
             "scan",
+            "index",
             "import",
             "export",
         ],

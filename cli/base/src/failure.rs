@@ -117,15 +117,17 @@ pub fn exit_of(error: &Error) -> Exit {
             Exit::Unreachable
         }
         ErrorKind::NotAllowed | ErrorKind::Unauthenticated => Exit::Denied,
-        ErrorKind::Conflict | ErrorKind::VersionGone | ErrorKind::KeyspaceClosed => {
-            Exit::Precondition
-        }
+        ErrorKind::Conflict
+        | ErrorKind::ConditionFailed
+        | ErrorKind::VersionGone
+        | ErrorKind::KeyspaceClosed
+        | ErrorKind::IndexNotFilled => Exit::Precondition,
         ErrorKind::Overloaded
         | ErrorKind::TransactionConflict
         | ErrorKind::DiskFull
         | ErrorKind::RateLimited
         | ErrorKind::QuotaExceeded => Exit::Overloaded,
-        // A missing keyspace does not map to `NotFound`, which is reserved for missing keys.
+        // A missing keyspace or index does not map to `NotFound`, which is reserved for missing keys.
         _ => Exit::Failed,
     }
 }
@@ -154,6 +156,10 @@ fn hint_for(error: &Error) -> Option<&'static str> {
             "all nodes that write the backup must reach and allow the URL: coracle config \
              explain backup.allow; under systemd, a folder also needs ReadWritePaths in the unit"
         }
+        (Some("INDEX_NOT_FOUND"), _) => "coracle index ls -k KEYSPACE lists a keyspace's indexes",
+        (_, ErrorKind::IndexNotFilled) => {
+            "coracle index ls -k KEYSPACE shows the progress, and coracle doctor why a fill is stuck"
+        }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",
         (_, ErrorKind::NotInitialized) => "coracle doctor says whether to add the node or run init",
@@ -175,6 +181,10 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         (_, ErrorKind::VersionGone) => {
             "coracle keyspace ls shows the retained history; coracle keyspace set NAME \
              --history 1h keeps more from now on"
+        }
+        (_, ErrorKind::CrossEntity) if error.to_string().contains("append") => {
+            "coracle keyspace ls shows the entity rule; coracle keyspace create NAME --entity \
+             delimiter:/ makes a keyspace for appends"
         }
         (_, ErrorKind::CrossEntity) => {
             "the range must lie within one entity: coracle keyspace ls shows the keyspace's entity rule, which cannot be changed"

@@ -51,12 +51,12 @@ pub fn check(
         check_variables(global, env)?;
     }
     let mut warnings = Vec::new();
-    if name == "put"
+    if matches!(name, "put" | "append")
         && let Some(value) = inner.get_one::<String>("value")
     {
         let mut separated = words.iter().skip_while(|word| *word != "--");
         if !separated.any(|word| word == value.as_str()) {
-            warnings.extend(check_value(value)?);
+            warnings.extend(check_value(name, value)?);
         }
     }
     Ok(warnings)
@@ -98,9 +98,9 @@ fn empty(name: &str) -> Failure {
         .next("give it a value or leave it out; in a script, look for a variable that is not set")
 }
 
-/// Refuses a value of `put` that resembles one of its flags, and warns of any other that has the
-/// form of a flag. Scripts do store such values.
-fn check_value(value: &str) -> Result<Option<String>, Failure> {
+/// Refuses a value of `put` or `append` that resembles one of its flags, and warns of any other that
+/// has the form of a flag. Scripts do store such values.
+fn check_value(verb: &str, value: &str) -> Result<Option<String>, Failure> {
     let name = value.trim_start_matches('-').split('=').next().unwrap_or_default();
     let dashes = value.len() - value.trim_start_matches('-').len();
     let is_name = name.starts_with(|char: char| char.is_ascii_alphabetic())
@@ -110,14 +110,14 @@ fn check_value(value: &str) -> Result<Option<String>, Failure> {
     }
     let flag = format!("--{name}");
     // The parser knows the flags, and how near a misspelling is.
-    let error = command().try_get_matches_from(["coracle", "put", "key", "value", &flag]).err();
+    let error = command().try_get_matches_from(["coracle", verb, "key", "value", &flag]).err();
     let unknown = error.filter(|error| error.kind() == clap::error::ErrorKind::UnknownArgument);
     let meant = match unknown {
         None => Some(flag),
         Some(_) if dashes == 1 => return Ok(None),
         Some(error) => error.get(ContextKind::SuggestedArg).map(ToString::to_string),
     };
-    let remedy = "a value like this belongs after --: coracle put [FLAGS] -- KEY VALUE";
+    let remedy = format!("a value like this belongs after --: coracle {verb} [FLAGS] -- KEY VALUE");
     match meant {
         None => Ok(Some(format!("{value} is no flag, so it is written as the value; {remedy}"))),
         Some(flag) => {

@@ -11,10 +11,12 @@ pub fn run<'a>(command: Command, global: &'a Global, output: &'a Output) -> Runn
         Command::Put(_)
         | Command::Get(_)
         | Command::Increment(_)
+        | Command::Append(_)
         | Command::Touch(_)
         | Command::Delete(_)
         | Command::Batch(_)
         | Command::Scan(_)
+        | Command::Index(_)
         | Command::Import(_)
         | Command::Export(_)
         | Command::Feed(_) => coracle_cli_data::run(command, global, output),

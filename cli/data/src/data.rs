@@ -1,44 +1,36 @@
-//! Implements the key-value commands: put, get, increment, touch, batch, delete and scan.
+//! Implements the key-value commands: put, get, increment, append, touch, batch, delete, scan and
+//! index.
 
 mod kv_context;
+mod rows;
 mod batch;
+mod index;
 
 use std::io::Read;
 use std::path::Path;
 
 use bytes::Bytes;
 use coracle_cli_base::args::{
-    Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan, Touch,
+    Append, Delete, Encoding, Get, Global, Increment, Put, ReadLevel, Scan, Touch,
 };
 use coracle_cli_base::encoding::{self, Text, decode_argument};
 use coracle_cli_base::failure::{Exit, Failure};
 use coracle_cli_base::output::{Output, bytes};
 use coracle_client::{
-    Cas, Consistency, Entry, KeyValue, Keyspace, Listing, Operation, Replaced, Version, Written,
+    Cas, Consistency, Entry, KeyValue, Keyspace, Operation, Replaced, Version, Written,
 };
-use futures_util::TryStreamExt;
 use futures_util::future::Either::{Left, Right};
 use serde::Serialize;
 
 pub use batch::batch;
+pub use index::index;
 
 use kv_context::KvContext;
+use rows::{EntryView, Rows, print_scan, view};
 
 /// Maximum size of a value read from a file or pipe. It stops an endless pipe, and is far above the
 /// server's limit so that users normally see the server's error.
 const VALUE_BYTES_MAX: u64 = 64 << 20;
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct EntryView {
-    key: Text,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Text>,
-    /// A string, because JavaScript and jq cannot represent 64-bit integers exactly.
-    version: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_at_ms: Option<u64>,
-}
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,16 +55,18 @@ struct CounterView {
 }
 
 #[derive(Serialize)]
-struct ReplacedView {
-    previous: Option<EntryView>,
+struct AppendedView {
+    /// A string, like a counter's value.
+    number: String,
     #[serde(flatten)]
     written: WrittenView,
 }
 
 #[derive(Serialize)]
-struct PageView {
-    items: Vec<EntryView>,
-    cursor: Option<String>,
+struct ReplacedView {
+    previous: Option<EntryView>,
+    #[serde(flatten)]
+    written: WrittenView,
 }
 
 impl WrittenView {
@@ -98,7 +92,7 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
     };
     let kv = KvContext::new(global, &put.addressing, put.session.file.as_deref()).await?;
     let key = kv.bytes("KEY", &put.key)?;
-    let mut call = kv.keyspace.put(key.clone(), value);
+    let mut call = kv.keyspace.put(key.clone(), value).expires_at_ms(put.expires_at);
     if let Some(ttl) = put.ttl {
         call = call.ttl(ttl);
     }
@@ -128,6 +122,7 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
             Right(call) => call.replaced().await,
         };
         kv.save_session()?;
+        kv.warn_if_passed(put.expires_at, output);
         let replaced = replaced.map_err(|error| Failure::call(what.as_str(), &error))?;
         let encoding = put.addressing.encoding;
         return report_replaced(&what, &key, replaced, encoding, output).map_err(advise);
@@ -137,6 +132,7 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
         Right(call) => call.await.map(Cas::Applied),
     };
     kv.save_session()?;
+    kv.warn_if_passed(put.expires_at, output);
     report_write(&what, &key, outcome, "written", output).map_err(advise)
 }
 
@@ -154,6 +150,7 @@ pub async fn increment(
     }
     let outcome = add(&kv.keyspace, key.clone(), &increment).await;
     kv.save_session()?;
+    kv.warn_if_passed(increment.expires_at, output);
     let what = || format!("increment {}", kv.quoted(&key));
     let (sum, expires_at_ms) = outcome.map_err(|error| Failure::call(what(), &error))?;
     let Some((value, written)) = sum else {
@@ -176,11 +173,16 @@ async fn add(
     increment: &Increment,
 ) -> Result<(Option<(i64, Written)>, Option<u64>), coracle_client::Error> {
     // This is a rate limit, which must end even if a refund has created its key.
-    if let (Some(ttl), None, Some(max)) = (increment.ttl, increment.min, increment.max) {
-        let counted = keyspace.increment(key, increment.by).ttl(ttl).try_within(..=max).await?;
+    let expires = increment.ttl.is_some() || increment.expires_at.is_some();
+    if let (true, None, Some(max)) = (expires, increment.min, increment.max) {
+        let mut call = keyspace.increment(key, increment.by).expires_at_ms(increment.expires_at);
+        if let Some(ttl) = increment.ttl {
+            call = call.ttl(ttl);
+        }
+        let counted = call.try_within(..=max).await?;
         return Ok((counted.counter.map(|it| (it.value, it.written)), counted.expires_at_ms));
     }
-    let operation = Operation::increment(key, increment.by);
+    let operation = Operation::increment(key, increment.by).expires_at_ms(increment.expires_at);
     let operation = match increment.ttl {
         Some(ttl) => operation.ttl(ttl),
         None if increment.no_ttl => operation.clear_ttl(),
@@ -200,12 +202,37 @@ async fn add(
     })
 }
 
+/// Runs `coracle append`.
+pub async fn append(append: Append, global: &Global, output: &Output) -> Result<(), Failure> {
+    let text = append.value.as_deref();
+    let value = match read_value(text, append.is_literal, append.value_file.as_deref())? {
+        Some(value) => value,
+        None => decode_argument(&append.addressing, "VALUE", text.unwrap_or_default())?,
+    };
+    let kv = KvContext::new(global, &append.addressing, append.session.file.as_deref()).await?;
+    let prefix = kv.bytes("PREFIX", &append.prefix)?;
+    let what = format!("append under {}", kv.quoted(&prefix));
+    let mut call = kv.keyspace.append(prefix, value, kv.bytes("--counter", &append.counter)?);
+    if let Some(ttl) = append.ttl {
+        call = call.ttl(ttl);
+    }
+    let outcome = call.expires_at_ms(append.expires_at).await;
+    kv.save_session()?;
+    kv.warn_if_passed(append.expires_at, output);
+    let appended = outcome.map_err(|error| Failure::call(what, &error))?;
+    let written = WrittenView::of(&appended.key, appended.written);
+    let view = AppendedView { number: appended.number.to_string(), written };
+    output.item("Appended", &view, || view.number.clone())
+}
+
 /// Runs `coracle touch`.
 pub async fn touch(touch: Touch, global: &Global, output: &Output) -> Result<(), Failure> {
     let kv = KvContext::new(global, &touch.addressing, touch.session.file.as_deref()).await?;
     let key = kv.bytes("KEY", &touch.key)?;
-    let outcome = kv.keyspace.touch(key.clone(), touch.ttl).await.transpose();
+    let call = kv.keyspace.touch(key.clone(), touch.ttl).expires_at_ms(touch.expires_at);
+    let outcome = call.await.transpose();
     kv.save_session()?;
+    kv.warn_if_passed(touch.expires_at, output);
     let outcome = outcome.ok_or_else(|| kv.not_found(std::slice::from_ref(&key)))?;
     let what = format!("touch {}", kv.quoted(&key));
     report_write(&what, &key, outcome.map(Cas::Applied), "touched", output)
@@ -343,7 +370,7 @@ async fn get_many(
         }
     }
     let encoding = get.addressing.encoding.unwrap_or(Encoding::Escape);
-    let mut rows = Rows { keys_only: false, encoding, is_first: true, output };
+    let mut rows = Rows::new(false, encoding, output);
     rows.begin()?;
     found.into_iter().try_for_each(|pair| rows.row(pair))?;
     rows.end()?;
@@ -352,100 +379,15 @@ async fn get_many(
 
 /// Runs `coracle scan`.
 pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Failure> {
-    let kv = KvContext::new(global, &scan.addressing, None).await?;
+    let kv = KvContext::new(global, &scan.options.addressing, None).await?;
     let prefix = kv.bytes("--prefix", &scan.prefix)?;
     let start = kv.bytes("--start", &scan.start)?;
     let end = scan.end.as_deref().map(|end| kv.bytes("--end", end)).transpose()?;
-    let mut call = match end {
+    let call = match end {
         Some(end) => kv.keyspace.scan(start..end),
         None => kv.keyspace.scan(start..),
     };
-    call = call.prefix(prefix);
-    if let Some(limit) = scan.limit {
-        call = call.limit(limit);
-    }
-    if scan.reverse {
-        call = call.reverse();
-    }
-    if scan.keys_only {
-        call = call.keys_only();
-    }
-    if let Some(version) = scan.at {
-        call = call.at(Version(version));
-    }
-    let encoding = scan.addressing.encoding.unwrap_or(Encoding::Escape);
-    let mut rows = Rows { keys_only: scan.keys_only, encoding, is_first: true, output };
-    if let Some((cursor, limit)) = scan.cursor.as_deref().zip(scan.limit) {
-        let listing = call.list(usize::try_from(limit).unwrap_or(usize::MAX), Some(cursor)).await;
-        return rows.page(listing.map_err(|error| Failure::call("scan", &error))?);
-    }
-    let mut pages = call.pages_to_end();
-    rows.begin()?;
-    while let Some(page) = pages.try_next().await.map_err(|error| Failure::call("scan", &error))? {
-        for pair in page.entries {
-            rows.row(pair)?;
-        }
-        output.flush()?;
-    }
-    rows.end()
-}
-
-/// Printer of scan rows. Rows are streamed, so columns cannot be aligned.
-struct Rows<'a> {
-    keys_only: bool,
-    encoding: Encoding,
-    is_first: bool,
-    output: &'a Output,
-}
-
-impl Rows<'_> {
-    /// Prints a whole page, and its cursor.
-    fn page(&mut self, Listing { entries, cursor }: Listing) -> Result<(), Failure> {
-        if self.output.is_json() {
-            let items = entries.into_iter().map(|pair| view(pair, self.keys_only)).collect();
-            return self.output.item("EntryPage", &PageView { items, cursor }, String::new);
-        }
-        entries.into_iter().try_for_each(|pair| self.row(pair))?;
-        self.output.flush()?;
-        if let Some(cursor) = cursor {
-            self.output.note(&format!("more keys follow: --cursor {cursor}"));
-        }
-        Ok(())
-    }
-
-    fn begin(&self) -> Result<(), Failure> {
-        match self.output.format() {
-            Format::Json => self.output.list_begin("EntryList"),
-            _ => Ok(()),
-        }
-    }
-
-    fn row(&mut self, pair: KeyValue) -> Result<(), Failure> {
-        let is_first = std::mem::take(&mut self.is_first);
-        match self.output.format() {
-            Format::Json => self.output.list_item(is_first, &view(pair, self.keys_only)),
-            Format::Jsonl => self.output.json_line(&view(pair, self.keys_only)),
-            Format::Table | Format::Wide => {
-                let mut line = encoding::encode(self.encoding, &pair.key);
-                if !self.keys_only {
-                    line.push(b'\t');
-                    line.extend(encoding::encode(self.encoding, &pair.value));
-                }
-                if self.output.format() == Format::Wide {
-                    line.extend(format!("\t{}", pair.version).into_bytes());
-                }
-                line.push(b'\n');
-                self.output.data(&line)
-            }
-        }
-    }
-
-    fn end(&self) -> Result<(), Failure> {
-        match self.output.format() {
-            Format::Json => self.output.list_end(),
-            _ => Ok(()),
-        }
-    }
+    print_scan(call.prefix(prefix), "scan", &scan.options, output).await
 }
 
 /// Reads a value from the `file` of `--value-file`. Returns `None` if the argument `text` is the
@@ -520,13 +462,4 @@ fn mismatch(what: &str, current: Option<Entry>) -> Failure {
     };
     let text = format!("did not {what}: condition failed, {current}");
     Failure::new(Exit::Precondition, text).next("coracle get KEY -o json shows the key")
-}
-
-fn view(pair: KeyValue, keys_only: bool) -> EntryView {
-    EntryView {
-        key: Text::of(&pair.key),
-        value: (!keys_only).then(|| Text::of(&pair.value)),
-        version: pair.version.to_string(),
-        expires_at_ms: pair.expires_at_ms,
-    }
 }

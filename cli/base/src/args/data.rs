@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use coracle_proto::units::parse_duration;
 
+use super::time::parse_expiry;
 use super::values::Encoding;
 
 /// The keyspace, and the encoding of keys and values.
@@ -60,7 +61,11 @@ pub struct Put {
     /// Time to live, such as 30s, 12h or 7d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
-    /// Keep the time to live of an existing key; --ttl then applies only to a new key
+    /// Expire at this time, such as 2026-12-24T18:00Z, or in milliseconds since 1970
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry, conflicts_with = "ttl")]
+    pub expires_at: Option<u64>,
+    /// Keep the time to live of an existing key; --ttl or --expires-at then applies only to a new
+    /// key
     #[arg(long)]
     pub keep_ttl: bool,
     /// Print the value that was replaced, if any
@@ -146,11 +151,14 @@ pub struct Increment {
     /// none
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
+    /// Like --ttl, but at a time such as 2026-12-24T18:00Z, or in milliseconds since 1970
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry, conflicts_with = "ttl")]
+    pub expires_at: Option<u64>,
     /// Keep the counter's time to live, which is the default
     #[arg(long)]
     pub keep_ttl: bool,
     /// Remove the counter's time to live
-    #[arg(long, conflicts_with_all = ["ttl", "keep_ttl", "min", "max"])]
+    #[arg(long, conflicts_with_all = ["ttl", "expires_at", "keep_ttl", "min", "max"])]
     pub no_ttl: bool,
     /// Only if the sum is at least this
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
@@ -158,6 +166,37 @@ pub struct Increment {
     /// Only if the sum is at most this
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
     pub max: Option<i64>,
+    /// Session file.
+    #[command(flatten)]
+    pub session: SessionFile,
+}
+
+/// See [`super::Command::Append`].
+#[derive(Debug, Args)]
+pub struct Append {
+    /// Start of the new key, which the number follows in 20 digits
+    pub prefix: String,
+    /// Value; one that is - or starts with @ needs --literal
+    #[arg(allow_hyphen_values = true, required_unless_present = "value_file")]
+    pub value: Option<String>,
+    /// Key that holds the last number, in the entity of the prefix
+    #[arg(long, value_name = "KEY")]
+    pub counter: String,
+    /// Store the value as it is, even if it is - or starts with @
+    #[arg(long = "literal", conflicts_with = "value_file")]
+    pub is_literal: bool,
+    /// Read the value from this file, or from standard input for -
+    #[arg(long, value_name = "FILE", conflicts_with = "value")]
+    pub value_file: Option<PathBuf>,
+    /// Keyspace and encoding.
+    #[command(flatten)]
+    pub addressing: Addressing,
+    /// Time to live of the new key, such as 30s, 12h or 7d
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    /// Expire at this time, such as 2026-12-24T18:00Z, or in milliseconds since 1970
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry, conflicts_with = "ttl")]
+    pub expires_at: Option<u64>,
     /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
@@ -172,10 +211,13 @@ pub struct Touch {
     #[command(flatten)]
     pub addressing: Addressing,
     /// New time to live, such as 30s, 12h or 7d
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "no_ttl")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present_any = ["no_ttl", "expires_at"])]
     pub ttl: Option<Duration>,
+    /// Expire at this time, such as 2026-12-24T18:00Z, or in milliseconds since 1970
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry, conflicts_with = "ttl")]
+    pub expires_at: Option<u64>,
     /// Remove the time to live
-    #[arg(long, conflicts_with = "ttl")]
+    #[arg(long, conflicts_with_all = ["ttl", "expires_at"])]
     pub no_ttl: bool,
     /// Session file.
     #[command(flatten)]
@@ -246,6 +288,14 @@ pub struct Scan {
     /// End of the range (exclusive)
     #[arg(long)]
     pub end: Option<String>,
+    /// The options that a query has too.
+    #[command(flatten)]
+    pub options: ScanOptions,
+}
+
+/// The options of a scan and of an index's query.
+#[derive(Debug, Args)]
+pub struct ScanOptions {
     /// Maximum number of keys
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,

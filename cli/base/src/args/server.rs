@@ -72,6 +72,9 @@ pub struct Server {
     /// Sources of server settings.
     #[command(flatten)]
     pub settings: Settings,
+    /// Run one node for development, which initializes itself
+    #[arg(long)]
+    pub dev: bool,
     /// Exit when the given process is no longer the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub exit_with_parent: Option<u32>,

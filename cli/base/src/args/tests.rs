@@ -67,6 +67,22 @@ fn parse_line(line: &str) -> Result<Cli, clap::Error> {
 }
 
 #[test]
+fn incomplete_or_conflicting_index_and_expiry_flags_are_rejected() {
+    for (right, wrong) in [
+        ("index create a $.b key[0] --match */c", "index create a"),
+        ("index query a b --gt c --lte d", "index query a --gt c --gte d"),
+        ("index query a --left-out --limit 1", "index query a b --left-out"),
+        ("append a/ b --counter a/c", "append a/ b"),
+        ("put a b --expires-at 2030-01-01", "put a b --expires-at 2030-01-01 --ttl 1s"),
+        ("touch a --expires-at 2030-01-01", "touch a --expires-at 2030-01-01 --no-ttl"),
+        ("increment a --expires-at 1900000000000", "increment a --expires-at 1900000000"),
+    ] {
+        assert!(parse_line(right).is_ok(), "{right}");
+        assert!(parse_line(wrong).is_err(), "{wrong}");
+    }
+}
+
+#[test]
 fn the_ring_need_not_be_named() {
     for (line, name) in [("ring set --regions a", None), ("ring set us --regions a", Some("us"))] {
         let Command::Ring(Ring::Set { ring, .. }) = parse_line(line).unwrap().command else {

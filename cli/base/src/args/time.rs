@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use coracle_backup::location::At;
+use coracle_proto::limits;
 use coracle_proto::units::{DAY_MS, parse_duration};
 use time::macros::format_description;
 use time::{Date, Time, UtcOffset};
@@ -22,6 +23,20 @@ pub(super) fn parse_after(text: &str) -> Result<At, String> {
         Some(_) => parse_at(&format!("{}T00:00Z", text.trim())),
         None => parse_at(text),
     }
+}
+
+/// Parses an expiry into milliseconds since 1970: such a number, as in an entry, or a time.
+pub fn parse_expiry(text: &str) -> Result<u64, String> {
+    let ms = match text.trim().parse() {
+        Ok(ms) => ms,
+        Err(_) => {
+            let ms = parse_time_among(text, "milliseconds since 1970")?;
+            // A key expires when its second begins.
+            let has_whole_seconds = text.contains(':') && !text.contains('.');
+            if has_whole_seconds { ms - ms % 1_000 } else { ms }
+        }
+    };
+    limits::check_expiry(0, ms).map(|()| ms).map_err(|error| error.to_string())
 }
 
 fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
@@ -55,14 +70,18 @@ fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
     }
 }
 
+fn parse_time(text: &str) -> Result<u64, String> {
+    parse_time_among(text, "'10m ago', latest, a version")
+}
+
 /// Parses a time into milliseconds since 1970. Accepts a space for the `T`, lower case, and times
 /// without seconds. A time needs a zone, because a wrong guess would select the wrong data. A date
-/// alone means the end of that day in UTC.
-fn parse_time(text: &str) -> Result<u64, String> {
+/// alone means the end of that day in UTC. An error also names the caller's `other_forms`.
+fn parse_time_among(text: &str, other_forms: &str) -> Result<u64, String> {
     let invalid = || {
         format!(
-            "invalid time {text:?}: use 2026-12-24T14:03:10Z, '2026-12-24 15:03+01:00', '10m ago', \
-             latest, a version, or 2026-12-24 for the end of that day in UTC"
+            "invalid time {text:?}: use 2026-12-24T14:03:10Z, '2026-12-24 15:03+01:00', \
+             {other_forms}, or 2026-12-24 for the end of that day in UTC"
         )
     };
     let upper = text.trim().to_ascii_uppercase();
@@ -149,6 +168,19 @@ mod tests {
         assert_eq!(parse_time("2026-12-31T23:59:59.25Z"), Ok(LAST_SECOND_MS + 250));
         assert_eq!(parse_time("2026-12-31T23:59Z"), Ok(LAST_SECOND_MS - 59_000 + 999));
         assert_eq!(parse_time("2000-02-29T00:00:00.0Z"), Ok(951_782_400_000));
+    }
+
+    #[test]
+    fn an_expiry_is_a_time_or_milliseconds() {
+        for text in ["2026-12-31T23:59:59Z", "2027-01-01 0:59:59+01", "1798761599000"] {
+            assert_eq!(parse_expiry(text), Ok(LAST_SECOND_MS), "{text}");
+        }
+        assert_eq!(parse_expiry("2026-12-31"), Ok(LAST_SECOND_MS + 999));
+        for (text, why) in
+            [("1798761599", "seconds"), ("1h", "since 1970"), ("2027-01-01 9:00", "zone")]
+        {
+            assert!(parse_expiry(text).unwrap_err().contains(why), "{text}");
+        }
     }
 
     #[test]

@@ -34,6 +34,9 @@ fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
         (ErrorKind::UnknownArgument, _) if is("put") => {
             "quote arguments that contain spaces: coracle put hello 'big world'".to_owned()
         }
+        (ErrorKind::UnknownArgument, _) if is("append") => {
+            "name the counter with --counter KEY, and quote a value that contains spaces".to_owned()
+        }
         (ErrorKind::UnknownArgument, _) if is("access") => {
             "quote a * so that the shell does not expand it: '*'".to_owned()
         }
@@ -65,6 +68,7 @@ mod tests {
     fn common_mistakes_get_a_tip() {
         for (line, expected) in [
             ("put greeting hello world", "quote arguments"),
+            ("append a/ hello a/last", "--counter KEY, and"),
             ("scan user/", "--prefix user/"),
             ("watch user/", "watch --prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_cli_base::args::{Batch, Encoding, Global, parse_increment};
+use coracle_cli_base::args::{Batch, Encoding, Global, parse_expiry, parse_increment};
 use coracle_cli_base::encoding::{self, Text};
 use coracle_cli_base::failure::{Exit, Failure};
 use coracle_cli_base::output::Output;
@@ -20,7 +20,7 @@ const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Syntax of an operation, for messages.
 const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY], touch KEY --ttl TIME, \
-                      check KEY or push QUEUE BODY";
+                      append PREFIX VALUE --counter KEY, check KEY or push QUEUE BODY";
 
 #[derive(Serialize)]
 struct BatchView {
@@ -37,7 +37,7 @@ struct BatchView {
 struct OperationView {
     operation: &'static str,
     key: Text,
-    /// The new value of a counter, as a string.
+    /// The new value of a counter, or the number of an append, as a string.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Text>,
     /// The expiry of a counter, in a batch within one entity.
@@ -148,11 +148,13 @@ fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
 #[derive(Default)]
 struct Flags<'a> {
     ttl: Option<Duration>,
+    expires_at: Option<u64>,
     keep_ttl: bool,
     no_ttl: bool,
     delay: Option<Duration>,
     min: Option<i64>,
     max: Option<i64>,
+    counter: Option<&'a str>,
     keyspace: Option<&'a str>,
     condition: Option<Condition<'a>>,
 }
@@ -179,56 +181,50 @@ impl<'a> Flags<'a> {
             let value = inline_value.or_else(|| tokens.next().map(|token| token.text));
             value.ok_or_else(|| format!("{name} needs a value"))
         };
-        let condition = match name {
+        match name {
             "--ttl" => {
                 let ttl = parse_duration(value()?)?;
                 if ttl.is_zero() {
                     return Err("--ttl is zero: omit it for a key that never expires".to_owned());
                 }
                 self.ttl = Some(ttl);
-                return Ok(());
             }
-            "--keep-ttl" if inline_value.is_none() => {
-                self.keep_ttl = true;
-                return Ok(());
-            }
-            "--no-ttl" if inline_value.is_none() => {
-                self.no_ttl = true;
-                return Ok(());
-            }
-            "--delay" => {
-                self.delay = Some(parse_duration(value()?)?);
-                return Ok(());
-            }
-            "--min" | "--max" => {
-                let bound = if name == "--min" { &mut self.min } else { &mut self.max };
-                *bound = Some(parse_increment(value()?)?);
-                return Ok(());
-            }
-            "-k" | "--keyspace" => {
-                self.keyspace = Some(value()?);
-                return Ok(());
-            }
-            "--if-absent" if inline_value.is_none() => Condition::Absent,
-            "--if-present" if inline_value.is_none() => Condition::Present,
+            "--expires-at" => self.expires_at = Some(parse_expiry(value()?)?),
+            "--keep-ttl" if inline_value.is_none() => self.keep_ttl = true,
+            "--no-ttl" if inline_value.is_none() => self.no_ttl = true,
+            "--delay" => self.delay = Some(parse_duration(value()?)?),
+            "--min" => self.min = Some(parse_increment(value()?)?),
+            "--max" => self.max = Some(parse_increment(value()?)?),
+            "--counter" => self.counter = Some(value()?),
+            "-k" | "--keyspace" => self.keyspace = Some(value()?),
+            "--if-absent" if inline_value.is_none() => self.require(Condition::Absent)?,
+            "--if-present" if inline_value.is_none() => self.require(Condition::Present)?,
             "--if-version" => {
                 let text = value()?;
                 let invalid = |_| format!("--if-version: {text:?} is not a version");
-                Condition::Version(Version(text.parse().map_err(invalid)?))
+                self.require(Condition::Version(Version(text.parse().map_err(invalid)?)))?;
             }
-            "--if-value" => Condition::Value(value()?),
+            "--if-value" => self.require(Condition::Value(value()?))?,
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --no-ttl, --min, --max, \
-                     --delay, --if-absent, --if-present, --if-version or --if-value; quote keys and \
-                     values that start with --"
+                    "unknown flag {flag:?}: expected -k, --ttl, --expires-at, --keep-ttl, --no-ttl, \
+                     --min, --max, --counter, --delay, --if-absent, --if-present, --if-version or \
+                     --if-value; quote keys and values that start with --"
                 ));
             }
-        };
+        }
+        Ok(())
+    }
+
+    fn require(&mut self, condition: Condition<'a>) -> Result<(), String> {
         match self.condition.replace(condition) {
             None => Ok(()),
             Some(_) => Err("an operation accepts at most one condition".to_owned()),
         }
+    }
+
+    fn expires(&self) -> bool {
+        self.ttl.is_some() || self.expires_at.is_some()
     }
 }
 
@@ -239,7 +235,7 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     let (mut positional, mut flags) = (Vec::<&str>::new(), Flags::default());
     while let Some(token) = tokens.next() {
         // Where a key or value is due, `-k` is that key or value.
-        let arguments = if matches!(verb, "put" | "push") { 2 } else { 1 };
+        let arguments = if matches!(verb, "put" | "append" | "push") { 2 } else { 1 };
         let is_keyspace = token.text == "-k" && positional.len() >= arguments;
         match !token.is_quoted && (token.text.starts_with("--") || is_keyspace) {
             true => flags.consume(token.text, &mut tokens)?,
@@ -256,7 +252,12 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
             };
             ("put", key, put)
         }
-        ("touch", [key]) if flags.ttl.is_some() => {
+        ("append", [prefix, value]) => {
+            let counter = bytes(flags.counter.ok_or("append needs --counter KEY")?)?;
+            let prefix = bytes(prefix)?;
+            ("append", prefix.clone(), Operation::append(prefix, bytes(value)?, counter))
+        }
+        ("touch", [key]) if flags.expires() => {
             let key = bytes(key)?;
             ("touch", key.clone(), Operation::touch(key, flags.ttl))
         }
@@ -306,6 +307,9 @@ fn with_flags(
     if verb != "push" && flags.delay.is_some() {
         return Err("--delay only applies to push".to_owned());
     }
+    if verb != "append" && flags.counter.is_some() {
+        return Err("--counter only applies to append".to_owned());
+    }
     if let Some(keyspace) = flags.keyspace {
         // The cluster would take it for the keyspace `default`.
         if keyspace.is_empty() {
@@ -315,30 +319,8 @@ fn with_flags(
         }
         operation = operation.keyspace(keyspace);
     }
-    if let Some(ttl) = flags.ttl {
-        if !matches!(verb, "put" | "increment" | "touch") {
-            return Err("--ttl only applies to put, increment and touch".to_owned());
-        }
-        operation = operation.ttl(ttl);
-    }
-    if flags.keep_ttl {
-        if !matches!(verb, "put" | "increment") {
-            return Err("--keep-ttl only applies to put and increment".to_owned());
-        }
-        operation = operation.keep_ttl();
-    }
-    let has_bounds = flags.min.is_some() || flags.max.is_some();
-    if flags.no_ttl {
-        if verb != "increment" || flags.ttl.is_some() || flags.keep_ttl || has_bounds {
-            return Err(
-                "--no-ttl only applies to an increment without --ttl, --keep-ttl, --min or \
-                        --max"
-                    .to_owned(),
-            );
-        }
-        operation = operation.clear_ttl();
-    }
-    if has_bounds {
+    operation = with_expiry(operation, verb, &flags)?;
+    if flags.min.is_some() || flags.max.is_some() {
         if verb != "increment" {
             return Err("--min and --max only apply to increment".to_owned());
         }
@@ -353,6 +335,39 @@ fn with_flags(
     })
 }
 
+/// Like [`with_flags`], for those that set, keep or remove an expiry.
+fn with_expiry(
+    mut operation: Operation,
+    verb: &str,
+    flags: &Flags<'_>,
+) -> Result<Operation, String> {
+    if flags.expires() && !matches!(verb, "put" | "increment" | "append" | "touch") {
+        let flag = if flags.ttl.is_some() { "--ttl" } else { "--expires-at" };
+        return Err(format!("{flag} only applies to put, increment, append and touch"));
+    }
+    operation = match (flags.ttl, flags.expires_at) {
+        (Some(_), Some(_)) => return Err("give --ttl or --expires-at, not both".to_owned()),
+        (Some(ttl), None) => operation.ttl(ttl),
+        (None, expires_at) => operation.expires_at_ms(expires_at),
+    };
+    if flags.keep_ttl {
+        if !matches!(verb, "put" | "increment") {
+            return Err("--keep-ttl only applies to put and increment".to_owned());
+        }
+        operation = operation.keep_ttl();
+    }
+    if flags.no_ttl {
+        let has_bounds = flags.min.is_some() || flags.max.is_some();
+        if verb != "increment" || flags.expires() || flags.keep_ttl || has_bounds {
+            return Err("--no-ttl only applies to an increment without --ttl, --expires-at, \
+                        --keep-ttl, --min or --max"
+                .to_owned());
+        }
+        operation = operation.clear_ttl();
+    }
+    Ok(operation)
+}
+
 fn view(
     ops: &[ParsedOp],
     outcome: &BatchOutcome,
@@ -363,7 +378,8 @@ fn view(
     let operations = results.map(|((op, result), expires_at_ms)| OperationView {
         operation: op.verb,
         key: Text::of(&op.key),
-        value: (op.verb == "increment").then(|| Text::Utf8(result.counter.to_string())),
+        value: matches!(op.verb, "increment" | "append")
+            .then(|| Text::Utf8(result.counter.to_string())),
         expires_at_ms,
     });
     BatchView {
@@ -380,8 +396,11 @@ fn text(ops: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> String {
     let plural = if ops.len() == 1 { "" } else { "s" };
     let mut text = format!("{} operation{plural} applied, version {version}", ops.len());
     for (op, result) in ops.iter().zip(&outcome.results) {
-        if op.verb == "increment" {
-            text.push_str(&format!("\n{} is {} now", encoding::escape(&op.key), result.counter));
+        let (key, number) = (encoding::escape(&op.key), result.counter);
+        match op.verb {
+            "increment" => text.push_str(&format!("\n{key} is {number} now")),
+            "append" => text.push_str(&format!("\nappended under {key} as number {number}")),
+            _ => {}
         }
     }
     text
@@ -393,6 +412,7 @@ fn condition_failure(ops: &[ParsedOp], outcome: &BatchOutcome) -> Failure {
     let failed = numbered.filter(|(_, (_, result))| result.condition_failed);
     let failed = failed.map(|(at, (op, result))| {
         let current = match &result.current {
+            _ if op.verb == "append" => "its counter is behind its keys".to_owned(),
             Some(entry) => format!("its version is {}", entry.version),
             None => "it does not exist".to_owned(),
         };
@@ -441,6 +461,10 @@ mod tests {
             ("put a b --if-version x", "not a version"),
             ("delete a --ttl 5s", "--ttl only applies to put"),
             ("delete a --keep-ttl", "--keep-ttl only applies to put and increment"),
+            ("delete a --expires-at 2030-01-01", "--expires-at only applies to put"),
+            ("put a b --ttl 5s --expires-at 2030-01-01", "not both"),
+            ("append a/ b", "needs --counter"),
+            ("put a b --counter c", "only applies to append"),
             ("put a b --min 0", "only apply to increment"),
             ("put a b --delay 5s", "only applies to push"),
             ("increment a 1.5", "64-bit integer"),

@@ -7,6 +7,7 @@ use coracle_cli_base::args::{Addressing, Global};
 use coracle_cli_base::context::{EnvVars, keyspace_name, resolve};
 use coracle_cli_base::encoding::{self, Text, decode_argument};
 use coracle_cli_base::failure::{Exit, Failure};
+use coracle_cli_base::output::{Output, timestamp};
 use coracle_cli_base::quote::printable;
 use coracle_cli_base::state;
 use coracle_client::{Client, Keyspace, SessionMark};
@@ -49,6 +50,16 @@ impl<'a> KvContext<'a> {
 
     pub(super) fn bytes(&self, what: &str, text: &str) -> Result<Bytes, Failure> {
         decode_argument(self.addressing, what, text)
+    }
+
+    /// Warns of an `--expires-at` that has passed, because its write succeeds and leaves no key.
+    pub(super) fn warn_if_passed(&self, expires_at: Option<u64>, output: &Output) {
+        let now_ms = self.keyspace.server_time_ms().unwrap_or(0);
+        if let Some(ms) = expires_at.filter(|ms| (1..=now_ms).contains(ms)) {
+            let time = timestamp(ms);
+            output
+                .note(&format!("warning: {time} has passed, so a key with that expiry is absent"));
+        }
     }
 
     /// Quotes a key for a message.
