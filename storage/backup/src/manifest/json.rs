@@ -93,6 +93,8 @@ pub(crate) struct Keyspace {
     retries_from_ms: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     change_log_off: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "messages")]
+    indexes: Vec<v1::Index>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,6 +122,7 @@ impl Message for v1::Keyspace {
             readable_from: _,
             change_log_off,
             ring: _,
+            indexes,
         } = self;
         let entity_rule = entity_rule.and_then(|rule| rule.kind).map(|kind| match kind {
             Kind::Whole(_) => EntityRule::Whole,
@@ -135,6 +138,7 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             change_log_off,
+            indexes,
         }
     }
 
@@ -148,6 +152,7 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             change_log_off,
+            indexes,
         } = shape;
         let kind = entity_rule.map(|rule| match rule {
             EntityRule::Whole => Kind::Whole(v1::WholeKey {}),
@@ -166,7 +171,31 @@ impl Message for v1::Keyspace {
             readable_from: 0,
             change_log_off,
             ring: 0,
+            indexes,
         }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Index {
+    id: u32,
+    name: String,
+    fields: Vec<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    r#match: String,
+}
+
+impl Message for v1::Index {
+    type Shape = Index;
+
+    fn into_shape(self) -> Index {
+        let v1::Index { id, name, fields, r#match } = self;
+        Index { id, name, fields, r#match }
+    }
+
+    fn from_shape(shape: Index) -> v1::Index {
+        let Index { id, name, fields, r#match } = shape;
+        v1::Index { id, name, fields, r#match }
     }
 }
 

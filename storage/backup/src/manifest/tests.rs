@@ -81,9 +81,7 @@ fn manifest() -> Manifest {
         revision: 7,
         fence: 8,
         retries_from_ms: 9,
-        readable_from: 0,
-        change_log_off: false,
-        ring: 0,
+        ..Default::default()
     };
     let scope = Some(v1::KeyspaceRef { name: "a".to_owned(), id: 1 });
     Manifest {
@@ -153,13 +151,22 @@ fn the_optional_fields_are_pinned() {
     let added = r#""continues": "b", "policy": "CAE=",
         "ring": {"name": "us", "regions": ["iad"]}, "omitted": [
         {"id": 4, "name": "cache", "entity_rule": {"kind": "whole"}, "history_ms": "6",
-         "revision": "7", "fence": "8", "retries_from_ms": "9", "change_log_off": true}],
+         "revision": "7", "fence": "8", "retries_from_ms": "9", "change_log_off": true,
+         "indexes": [{"id": 1, "name": "i", "fields": ["$.a"]},
+                     {"id": 2, "name": "j", "fields": ["$.a"], "match": "*/m"}]}],
         "without""#;
     let json = MANIFEST_JSON.replace(r#""without""#, added);
     let mut full =
         Manifest { continues: "b".to_owned(), policy: Bytes::from_static(&[8, 1]), ..manifest() };
     full.ring = Some(RingEntry { name: "us".to_owned(), regions: vec!["iad".to_owned()] });
     let (name, first) = ("cache".to_owned(), full.keyspaces[0].clone());
+    let indexes = [(1, "i", ""), (2, "j", "*/m")].map(|(id, name, pattern)| v1::Index {
+        id,
+        name: name.to_owned(),
+        fields: vec!["$.a".to_owned()],
+        r#match: pattern.to_owned(),
+    });
+    let first = v1::Keyspace { indexes: indexes.to_vec(), ..first };
     full.omitted.push(v1::Keyspace { id: 4, name, change_log_off: true, ..first });
     let value = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap();
     assert_eq!(value(&to_json(&full)), value(json.as_bytes()));
