@@ -3,6 +3,7 @@
 
 mod keyspaces;
 mod delete_keyspace;
+mod indexes;
 mod read_replicas;
 mod join;
 mod scale;

@@ -80,13 +80,17 @@ async fn plan_and_adopt_unboxed(
 ) -> Result<v1::ShardMap, InitError> {
     let plan = match (store.plan(), store.identity()) {
         (Some(plan), identity) => {
-            let plan = v1::ShardMap::decode(plan).map_err(|error| {
+            let mut plan = v1::ShardMap::decode(plan).map_err(|error| {
                 InitError::Failed(format!("cannot decode the plan of an earlier init: {error}"))
             })?;
             if identity.is_some_and(|(cluster, _)| cluster != plan.cluster_id) {
                 // This node has since joined another cluster.
                 store.drop_plan();
                 return Err(InitError::AlreadyInitialized);
+            }
+            // The only node is this one, which may have got another port at its start.
+            if let [only] = plan.nodes.as_mut_slice() {
+                only.peer_address = commands.local_node().peer_address;
             }
             plan
         }
@@ -528,6 +532,7 @@ fn default_keyspace(closed: bool) -> v1::Keyspace {
         retries_from_ms: 0,
         readable_from: 0,
         ring: rings::DEFAULT,
+        indexes: Vec::new(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::{Keyspace, META_SHARD, RingId, ShardMap};
 use coracle_proto::v1;
-use coracle_raft::command::Settings;
+use coracle_raft::command::{IndexSet, Settings};
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_server_base::shard_map::MapCache;
@@ -41,6 +41,8 @@ pub(crate) fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
         history_ms: history_ms(map, keyspace),
         revision: keyspace.revision,
         change_log_off: keyspace.change_log_off,
+        // A standby's imports would only unfill them. Its promotion raises the revision.
+        indexes: IndexSet::of(map, keyspace).filter(|_| map.role() != v1::ClusterRole::Standby),
     });
     settings.collect()
 }

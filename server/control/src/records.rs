@@ -27,7 +27,7 @@ use coracle_proto::{peer, v1};
 use coracle_raft::apply::Outcome;
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Condition, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Condition, Lifetime, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
@@ -283,7 +283,7 @@ impl Records {
 
 /// Builds the write of one record.
 pub(super) fn put(key: Bytes, record: &impl Message, condition: Option<Condition>) -> Operation {
-    let change = Change::Put { value: record.encode_to_vec().into(), ttl_ms: 0 };
+    let change = Change::Put { value: record.encode_to_vec().into(), lifetime: Lifetime::FOREVER };
     Operation { key, condition, change }
 }
 
@@ -338,4 +338,5 @@ pub(super) fn mark_deleted(keyspace: &mut v1::Keyspace) {
     (keyspace.history_ms, keyspace.revision) = (0, REVISION_DELETED);
     // The requests that delete its keys name no fence.
     (keyspace.fence, keyspace.retries_from_ms) = (0, 0);
+    keyspace.indexes.clear();
 }

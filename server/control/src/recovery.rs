@@ -240,7 +240,8 @@ impl Plan {
         losses.nodes.sort_unstable();
         losses.nodes.dedup();
         if self.replaces(META_SHARD.0) {
-            // Shards may have revisions that the map has lost, and would take it for outdated.
+            // Shards may have revisions that the map has lost, and would take it for outdated. The
+            // ids of indexes are revisions too.
             live_keyspaces(map).for_each(|it| it.revision += lead(&self.proto));
         }
         for ring in self.new_data_shards().map(|it| it.ring).collect::<BTreeSet<u64>>() {

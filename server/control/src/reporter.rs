@@ -178,6 +178,8 @@ impl Reporter {
             state_bytes: group.state_bytes(),
             joint: status.joint,
             differs: group.agreement() == Agreement::Differs,
+            // The node adds them, since the data plane fills them.
+            indexes: Vec::new(),
             members: if members { member_statuses(group) } else { Vec::new() },
             reads_per_second: rates.reads,
             writes_per_second: rates.writes,

@@ -56,6 +56,8 @@ impl Agent {
             | Kind::CreateKeyspace(_)
             | Kind::UpdateKeyspace(_)
             | Kind::DeleteKeyspace(_)
+            | Kind::CreateIndex(_)
+            | Kind::DropIndex(_)
             | Kind::SetReadReplicas(_)
             | Kind::Elastic(_)
             | Kind::AccessCall(_)

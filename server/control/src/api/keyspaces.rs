@@ -205,7 +205,7 @@ fn floors(map: &v1::ShardMap, next_id: u32, fixed: Option<u64>, now_ms: u64) -> 
 }
 
 /// Returns false for the system keyspace and for deleted ones.
-fn may_change(keyspace: &v1::Keyspace) -> bool {
+pub(super) fn may_change(keyspace: &v1::Keyspace) -> bool {
     keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
 }
 

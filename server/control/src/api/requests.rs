@@ -19,6 +19,8 @@ pub(crate) fn is_request(command: &Kind) -> bool {
         | Kind::CreateKeyspace(_)
         | Kind::UpdateKeyspace(_)
         | Kind::DeleteKeyspace(_)
+        | Kind::CreateIndex(_)
+        | Kind::DropIndex(_)
         | Kind::SetReadReplicas(_)
         | Kind::Elastic(_)
         | Kind::AccessCall(_) => true,
@@ -46,6 +48,8 @@ impl Api<'_> {
             Kind::CreateKeyspace(body) => self.handle_create_keyspace(body).await,
             Kind::UpdateKeyspace(body) => self.handle_update_keyspace(body).await,
             Kind::DeleteKeyspace(body) => self.handle_delete_keyspace(body).await,
+            Kind::CreateIndex(body) => self.handle_create_index(body).await,
+            Kind::DropIndex(body) => self.handle_drop_index(body).await,
             Kind::SetReadReplicas(body) => self.handle_set_read_replicas(body).await,
             Kind::Elastic(request) => self.handle_admin(request).await,
             Kind::AccessCall(call) => Box::pin(self.handle_access_call(call)).await,

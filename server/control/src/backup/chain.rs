@@ -57,7 +57,10 @@ pub(super) fn follow(
         let (since, gap_from) = known.map_or((0, 0), |it| (it.since, it.gap_from));
         next.keyspaces.push(ChainKeyspace { since, gap_from, ..of(keyspace) });
         // A restore or a recovery raises `readable_from` and the revision, and so hides changes.
-        let may_hide_changes = keyspace.readable_from != 0 && keyspace.revision > 1;
+        // Each index raises only the revision, often right after the keyspace's creation.
+        let harmless_revisions = 1 + keyspace.indexes.len() as u64;
+        let may_hide_changes =
+            keyspace.readable_from != 0 && keyspace.revision > harmless_revisions;
         let is_complete = match known {
             Some(known) => known.readable_from == keyspace.readable_from,
             None => keyspace.id > chain.newest_keyspace && !may_hide_changes,
@@ -193,6 +196,9 @@ mod tests {
         assert_eq!(found(&chain, keyspace(1, "users")), (at(10), false));
         assert_eq!(found(&chain, opened(3, 1)), (0, false), "it was created");
         assert_eq!(found(&chain, opened(3, 2)), gap, "a restore created it");
+        let indexed = |it| v1::Keyspace { indexes: vec![v1::Index::default()], ..it };
+        assert_eq!(found(&chain, indexed(opened(3, 2))), (0, false), "it has got an index");
+        assert_eq!(found(&chain, indexed(opened(3, 3))), gap, "a restore gave it an index");
         assert_eq!(found(&chain, opened(1, 2)), gap, "a restore filled it");
         assert_eq!(found(&chain, keyspace(2, "cache")), gap, "it was left out");
         let off = [v1::Keyspace { change_log_off: true, ..keyspace(1, "users") }];

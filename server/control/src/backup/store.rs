@@ -21,7 +21,7 @@ use coracle_proto::limits::BATCH_OPERATIONS_MAX;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::SYSTEM_KEYSPACE;
 use coracle_proto::{peer, rings, v1};
-use coracle_raft::command::{Change, Condition, Operation};
+use coracle_raft::command::{Change, Condition, Lifetime, Operation};
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_storage::state::KeyRange;
@@ -60,7 +60,8 @@ pub(super) fn put_plan(id: AttemptId, plan: &peer::BasePlan) -> Operation {
 /// Builds the write of a complete arc.
 pub(super) fn put_arc(id: AttemptId, shard: u64, json: Bytes) -> Operation {
     let key = [plan_key(id).as_slice(), &shard.to_be_bytes()].concat();
-    Operation { key: key.into(), condition: None, change: Change::Put { value: json, ttl_ms: 0 } }
+    let change = Change::Put { value: json, lifetime: Lifetime::FOREVER };
+    Operation { key: key.into(), condition: None, change }
 }
 
 impl BackupControl {

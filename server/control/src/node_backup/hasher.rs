@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::Pacer;
-use coracle_proto::{peer, ring};
+use coracle_proto::{index, peer, ring};
 use coracle_raft::arc_reader::{ArcAtVersion, ArcReader, ResumeKey};
 use coracle_raft::types::ShardId;
 use coracle_storage::state::LiveKey;
@@ -173,7 +173,7 @@ fn wanted(request: &peer::HashReplica) -> Result<ArcAtVersion, String> {
         arc: (request.start, request.end),
         version: request.version,
         index: request.index,
-        rules: entity_rules(request.hash_seed, &request.keyspaces)?,
+        rules: entity_rules(request.hash_seed, &request.keyspaces)?.with_entries(),
     })
 }
 
@@ -184,7 +184,7 @@ fn add(hashes: &mut peer::ReplicaHashes, live: LiveKey<'_>) {
     let slice = &mut hashes.slices[(hash(0, live.key) % SLICES as u64) as usize];
     let (version, expiry) = (live.version.to_be_bytes(), live.expires_at_version.to_be_bytes());
     *slice = [live.key, live.value, &version[..], &expiry[..]].into_iter().fold(*slice, hash);
-    hashes.keys += 1;
+    hashes.keys += u64::from(index::owner_of(live.keyspace).is_none());
 }
 
 #[cfg(test)]

@@ -134,6 +134,9 @@ fn is_mutation(kind: &Kind) -> bool {
             admin.kind,
             Some(Elastic::Plan(_) | Elastic::Operations(_) | Elastic::GetScale(_))
         ),
+        Kind::DropIndex(body) => {
+            !v1::DropIndexRequest::decode(body.clone()).is_ok_and(|it| it.validate_only)
+        }
         Kind::Compare(call) => matches!(call.kind, Some(peer::compare::Kind::Rebuild(_))),
         Kind::AccessCall(call) => {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))

@@ -8,8 +8,8 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::peer::elastic::Kind as Asked;
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::RingId;
-use coracle_proto::{peer, v1};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, RingId};
+use coracle_proto::{formats, peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::BoxFuture;
 use prost::Message;
@@ -59,6 +59,45 @@ impl ControlPlane {
         }
         let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
         self.call_controller(kind, deadline).await
+    }
+
+    /// Declares an index through the controller, unless the same one exists.
+    pub async fn create_index(
+        &self,
+        mut request: v1::CreateIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::Index, Fault> {
+        self.prepare_index_request(&mut request.keyspace)?;
+        self.call_controller(Kind::CreateIndex(request.encode_to_vec().into()), deadline).await
+    }
+
+    /// Drops an index through the controller, and returns it as it was.
+    pub async fn drop_index(
+        &self,
+        mut request: v1::DropIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::Index, Fault> {
+        self.prepare_index_request(&mut request.keyspace)?;
+        let kind = |request: &v1::DropIndexRequest| Kind::DropIndex(request.encode_to_vec().into());
+        if request.id != 0 || request.validate_only {
+            return self.call_controller(kind(&request), deadline).await;
+        }
+        // Without the id, a retried or delayed attempt could drop a new index of the same name.
+        let lookup = v1::DropIndexRequest { validate_only: true, ..request.clone() };
+        let found: v1::Index = self.call_controller(kind(&lookup), deadline).await?;
+        request.id = found.id;
+        self.call_controller::<v1::Index>(kind(&request), deadline).await?;
+        Ok(found)
+    }
+
+    /// Names the default keyspace, and checks the active version. A controller that runs an older
+    /// release could not say what is wrong.
+    fn prepare_index_request(&self, keyspace: &mut String) -> Result<(), Fault> {
+        if keyspace.is_empty() {
+            DEFAULT_KEYSPACE_NAME.clone_into(keyspace);
+        }
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        formats::require(map.active_version(), formats::INDEXES, "an index")
     }
 
     /// Sets a zone's read replica count through the controller.

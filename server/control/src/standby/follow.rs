@@ -1,9 +1,11 @@
 //! Applies a standby follower's steps to the records: its fence, the primary's keyspaces and its
 //! position. After a refusal the caller discards the records.
 
+use coracle_proto::entity::EntityRule;
+use coracle_proto::index::Index;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, FIRST_FENCE};
-use coracle_proto::{limits, rings, v1};
+use coracle_proto::{formats, limits, rings, v1};
 use coracle_server_planner::record_set::RecordSet;
 use v1::{ClusterRole, StandbyRecord};
 
@@ -149,8 +151,12 @@ pub(super) fn mirror(
 
 /// Creates a keyspace or updates its settings. Revisions are the standby's own.
 fn adopt(map: &mut v1::ShardMap, wanted: &v1::Keyspace, fence: u64) -> Result<(), Fault> {
+    let indexes = known_indexes(map, wanted);
+    // After the promotion, a new index takes its id from the revision.
+    let revision_min = indexes.iter().map(|it| u64::from(it.id)).fold(1, u64::max);
     let Some(existing) = map.keyspaces.iter_mut().find(|it| it.id == wanted.id) else {
-        map.keyspaces.push(v1::Keyspace { fence, revision: 1, ..wanted.clone() });
+        let new = v1::Keyspace { fence, revision: revision_min, indexes, ..wanted.clone() };
+        map.keyspaces.push(new);
         return Ok(());
     };
     if existing.name != wanted.name || existing.entity_rule != wanted.entity_rule {
@@ -161,12 +167,24 @@ fn adopt(map: &mut v1::ShardMap, wanted: &v1::Keyspace, fence: u64) -> Result<()
         change_log_off: wanted.change_log_off,
         retries_from_ms: existing.retries_from_ms.max(wanted.retries_from_ms),
         readable_from: existing.readable_from.max(wanted.readable_from),
+        indexes,
         ..existing.clone()
     };
     if updated != *existing {
-        *existing = v1::Keyspace { revision: updated.revision + 1, ..updated };
+        *existing = v1::Keyspace { revision: revision_min.max(updated.revision + 1), ..updated };
     }
     Ok(())
+}
+
+/// Returns the indexes that every node of the standby understands. The others must not keep it from
+/// following, so the promotion's command reports them.
+fn known_indexes(map: &v1::ShardMap, wanted: &v1::Keyspace) -> Vec<v1::Index> {
+    let rule = EntityRule::from_request(wanted.entity_rule.as_ref()).ok();
+    let Some(rule) = rule.filter(|_| map.active_version >= formats::INDEXES) else {
+        return Vec::new();
+    };
+    let known = wanted.indexes.iter().filter(|it| Index::parse(it, rule).is_ok());
+    known.take(limits::INDEXES_MAX).cloned().collect()
 }
 
 fn cannot_mirror(wanted: &v1::Keyspace) -> Fault {

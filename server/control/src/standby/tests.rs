@@ -2,7 +2,7 @@
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{FIRST_FENCE, NodeId, ShardMap};
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::RecordSet;
@@ -95,6 +95,32 @@ impl World {
     fn names(&self) -> Vec<&str> {
         self.all.map.keyspaces.iter().map(|it| it.name.as_str()).collect()
     }
+}
+
+#[test]
+fn indexes_are_mirrored_once_the_standby_knows_them() {
+    let index = |id, field: &str| v1::Index {
+        id,
+        name: format!("i{id}"),
+        fields: vec![field.to_owned()],
+        ..Default::default()
+    };
+    let mut world = World::new(ClusterRole::Standby);
+    world.follow(FENCE, 0).unwrap();
+    let mut mirror = |active_version, indexes: &[v1::Index]| {
+        world.all.map.active_version = active_version;
+        let indexes = indexes.to_vec();
+        let users = v1::Keyspace { indexes, ..keyspace(2, "users") };
+        world.mirror(&[users], &[]).unwrap();
+        let own = &world.all.map.keyspaces[1];
+        (own.indexes.iter().map(|it| it.id).collect::<Vec<_>>(), own.revision)
+    };
+    let both = [index(5, "$.age"), index(6, "of a later release")];
+    assert_eq!(mirror(formats::FLOOR, &both), (vec![], 1));
+    for _ in 0..2 {
+        assert_eq!(mirror(formats::INDEXES, &both), (vec![5], 5));
+    }
+    assert_eq!(mirror(formats::INDEXES, &[]), (vec![], 6));
 }
 
 #[test]
