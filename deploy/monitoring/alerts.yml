@@ -671,3 +671,12 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A keyspace is above its quota, and takes no new data."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#quota_exceeded"
+      - alert: CoracleIndexStuck
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="index_stuck"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: index_stuck
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}An index refuses queries, and its fill makes no progress."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#index_stuck"

@@ -83,6 +83,9 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
         ],
         Overloaded => &[DiskSlow, ReplicaStalled, CpuStarved, MemoryLow],
         ReplicaDamaged | AuditLost | WaitingForSpace => &[DiskFull],
+        Problem::IndexStuck => {
+            &[DiskFull, QuorumLost, NoLeader, WritesRefused, ClockSkew, ReplicaStalled]
+        }
         RebalanceStalled => &[NodeDown, Isolated, DiskFull, CapacityLow],
         OperationStuck => &[
             NodeDown,

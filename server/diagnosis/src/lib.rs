@@ -23,6 +23,7 @@ mod ring_problems;
 mod settings;
 mod encryption;
 mod operations;
+mod indexes;
 mod outcome;
 mod health;
 mod notices;

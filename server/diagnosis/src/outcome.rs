@@ -79,6 +79,7 @@ fn find(view: &View<'_>) -> Findings {
     settings::find(view, &mut findings);
     encryption::find(view, &mut findings);
     operations::find(view, &mut findings);
+    super::indexes::find(view, &mut findings);
     findings
 }
 

@@ -186,6 +186,10 @@ problems! {
         "A queue has tasks that used up their attempts."
     QuotaExceeded "quota_exceeded" Warning 5
         "A keyspace is above its quota, and takes no new data."
+    IndexFilling "index_filling" Info 10
+        "An index is being filled, and refuses queries until then."
+    IndexStuck "index_stuck" Warning 5
+        "An index refuses queries, and its fill makes no progress."
 }
 
 impl Problem {
@@ -195,12 +199,12 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, data to delete, results to release, or a
-    /// backup or grants to create, which says nothing against a restart.
+    /// Returns whether an application has work waiting, data to delete, results to release, an
+    /// index to fill, or a backup or grants to create, which says nothing against a restart.
     pub fn is_backlog(self) -> bool {
         use Problem::{
-            GrantsIgnored, QueueLate, QuotaExceeded, ResultsUnreleased, RingWithoutBackup,
-            SubscriptionStalled,
+            GrantsIgnored, IndexStuck, QueueLate, QuotaExceeded, ResultsUnreleased,
+            RingWithoutBackup, SubscriptionStalled,
         };
         matches!(
             self,
@@ -210,6 +214,7 @@ impl Problem {
                 | RingWithoutBackup
                 | GrantsIgnored
                 | ResultsUnreleased
+                | IndexStuck
         )
     }
 

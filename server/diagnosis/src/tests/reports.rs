@@ -293,3 +293,37 @@ fn a_plain_node_among_encrypted_ones_is_found_once() {
     status(&mut snapshot, 2).storage_key_id = "another".to_owned();
     assert_eq!(found(&snapshot), ["not_encrypted n3"]);
 }
+
+#[test]
+fn an_unfilled_index_is_mentioned_and_a_stuck_one_raises_an_alert() {
+    let mut snapshot = cluster(3);
+    let indexes = vec![v1::Index { id: 4, name: "by-age".to_owned(), ..Default::default() }];
+    let users = v1::Keyspace { id: 2, name: "users".to_owned(), indexes, ..Default::default() };
+    map(&mut snapshot).keyspaces.push(users);
+    let fill = |snapshot: &mut Snapshot, node, (index, filled), stalled_ms| {
+        let waits_for = "a reason".to_owned();
+        let fill =
+            v1::IndexFill { keyspace: 2, index, filled, keys_read: 9, stalled_ms, waits_for };
+        status(snapshot, node).groups[2].indexes = vec![fill];
+    };
+    fill(&mut snapshot, 2, (4, false), 0);
+    for dropped_or_filled in [(3, false), (4, true)] {
+        fill(&mut snapshot, 1, dropped_or_filled, 0);
+        assert_eq!(found(&snapshot), NOTHING, "only the leader counts");
+    }
+    fill(&mut snapshot, 1, (4, false), 59_000);
+    assert_eq!(found(&snapshot), ["index_filling"]);
+    assert_eq!((first(&snapshot).severity(), first(&snapshot).shards), (Severity::Info, vec![2]));
+
+    fill(&mut snapshot, 1, (4, false), 60_000);
+    assert_eq!(alerts(&snapshot), ["index_stuck/=1"]);
+    let evidence = first(&snapshot).evidence;
+    assert!(evidence.starts_with("index by-age of keyspace users "), "{evidence}");
+    assert!(evidence.ends_with("in 1 shard: a reason"), "{evidence}");
+    map(&mut snapshot).keyspaces[0].fence = 5;
+    assert_eq!(found(&snapshot), ["index_filling"], "a restore may take hours");
+
+    map(&mut snapshot).keyspaces[0].fence = 0;
+    report(&mut snapshot, 3, "disk_full");
+    assert_eq!(found(&snapshot), ["disk_full n3: index_stuck"]);
+}
