@@ -397,7 +397,7 @@ impl NodeContext {
     /// Activates membership. Installs the client routes first, so that any client that learns of
     /// the node is served.
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
-        let keyspaces = Arc::new(ControllerKeyspaces(member.control.clone()));
+        let keyspaces = Arc::new(ControllerKeyspaces(member.control.clone(), self.clone()));
         let (router, control) = (member.router.clone(), member.control.clone());
         let access =
             AccessServiceServer::new(AccessApi { access: self.access.clone(), router, control });

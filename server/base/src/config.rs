@@ -259,6 +259,8 @@ pub struct Test {
     pub change_log: bool,
     /// Whether deltas, their parts and their files are tiny.
     pub small_deltas: bool,
+    /// Keys in each step of a backfill; 0 for the usual sizes.
+    pub index_step_keys: u32,
     /// Name of the injected defect.
     pub mutant: String,
     /// The version that the node claims instead of its own.
@@ -326,6 +328,7 @@ impl Config {
                 skip_drain: values.bool("test.skip_drain"),
                 change_log: values.bool("test.change_log"),
                 small_deltas: values.bool("test.small_deltas"),
+                index_step_keys: values.number("test.index_step_keys") as u32,
                 mutant: values.text("test.mutant"),
                 version: Release::parse(&values.text("test.version")),
             },

@@ -224,6 +224,12 @@ metrics! {
             "Entities with a prepared write that is not resolved yet, on the shards that this node \
              leads";
     }
+    "Indexes" {
+        index_steps: Family<Counter, 1>, "coracle_index_steps_total", ["work"],
+            "Steps that this node has led, to `fill` an index or to `drop` its entries";
+        index_strays: Counter, "coracle_index_stray_entries_total", [],
+            "Entries that queries skipped because their keys do not yield them; any is a defect";
+    }
     "Change feed" {
         watches: Gauge, "coracle_watches", [],
             "Open watches on this node";

@@ -20,6 +20,7 @@ pub mod delete_range;
 pub mod commit;
 pub mod queue;
 pub mod import;
+pub mod index;
 pub mod feed;
 pub mod dispatch;
 pub mod entry;

@@ -24,10 +24,15 @@
 //!
 //! **Long scans** keep their version while their readers ask for pages, on one stream or with
 //! tokens. `stream` records that progress, and `holds` passes it on to the shards.
+//!
+//! **A query** is a scan of an index's entries, which lie in the shards of their keys. Each shard
+//! returns the keys that its entries stand for. Pages, tokens and the merge go by the entries, which
+//! callers see as positions.
 
 mod lanes;
 mod merge;
 pub(crate) mod shard;
+pub(crate) mod query;
 pub(crate) mod page;
 pub mod fix_version;
 mod stream;
@@ -47,10 +52,11 @@ use tokio::time::Instant;
 
 use super::admission::{Reservation, ScanSlot};
 use crate::call::context::RequestContext;
+use crate::call::response::entry_bytes;
 use crate::route::Router;
 use crate::route::keyspaces::open_keyspace;
 use lanes::{ScanLanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
-use page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
+use page::{PAGE_BYTES_MIN, PageSpec, page_entries, sort_key};
 
 pub use stream::{IDLE_MAX, RELEASE_AFTER, ScanStream, open};
 
@@ -338,7 +344,7 @@ impl Scan {
         self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
         // Entries still buffered in the merge come after the token.
         let examined = lanes.merge.frontier().filter(|_| drained).cloned();
-        if let Some(last) = examined.or_else(|| entries.last().map(|last| last.key.clone())) {
+        if let Some(last) = examined.or_else(|| entries.last().map(|last| sort_key(last).clone())) {
             self.token = self.token.advance(last, entries.len() as u64);
         }
         Ok(v1::ScanResponse {

@@ -6,12 +6,12 @@
 pub(crate) mod operations;
 pub(crate) mod run;
 
-use coracle_proto::limits;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_raft::command::{Change, Write};
+use coracle_proto::{formats, limits};
+use coracle_raft::command::{Change, Lifetime, Write};
 use tokio::time::Instant;
 
 use crate::call::context::Origin;
@@ -22,7 +22,7 @@ use crate::call::response::{WriteKind, write_response};
 use crate::route::feature::{Feature, Replica};
 use crate::route::keyspaces::open_keyspace;
 use crate::route::place::Place;
-use operations::{check_one_entity, operation_of, single_operation};
+use operations::{check_one_entity, checked_operation, single_operation};
 
 /// A node's writes within one entity.
 pub(crate) struct Writes;
@@ -40,7 +40,9 @@ impl Feature for Writes {
         let (kind, keyspace, operations, id, route) = match operation {
             Operation::Put(put) => {
                 limits::check_put(put)?;
-                let change = Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms };
+                formats::require_for_put(map.active_version(), put)?;
+                let lifetime = Lifetime::new(put.ttl_ms, put.expires_at_ms);
+                let change = Change::Put { value: put.value.clone(), lifetime };
                 let operations = single_operation(&put.key, put.condition.as_ref(), change)?;
                 (WriteKind::Put, open(&put.keyspace)?, operations, put.request_id, put.route)
             }
@@ -53,9 +55,10 @@ impl Feature for Writes {
             Operation::Write(batch) => {
                 limits::check_batch(&batch.operations)?;
                 let keyspace = open(&batch.keyspace)?;
-                check_one_entity(keyspace, &batch.operations)?;
-                let operations = batch.operations.iter().map(operation_of);
+                let operations =
+                    batch.operations.iter().map(|it| checked_operation(map, keyspace, it));
                 let operations = operations.collect::<Result<_, _>>()?;
+                check_one_entity(keyspace, &batch.operations)?;
                 (WriteKind::Write, keyspace, operations, batch.request_id, batch.route)
             }
             _ => return Err(mismatched()),

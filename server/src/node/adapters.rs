@@ -25,8 +25,11 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::context::NodeContext;
 use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
+use super::operator::replica_statuses;
+use crate::rpc::admin::Operator;
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
 
@@ -252,8 +255,8 @@ impl PeerCommands for CommandsOverTransport {
     }
 }
 
-/// Creates and changes keyspaces through the meta group's leader.
-pub(super) struct ControllerKeyspaces(pub(super) Arc<ControlPlane>);
+/// Creates and changes keyspaces through the meta group's leader, and asks nodes for their replicas.
+pub(super) struct ControllerKeyspaces(pub(super) Arc<ControlPlane>, pub(super) Arc<NodeContext>);
 
 impl Keyspaces for ControllerKeyspaces {
     fn create(
@@ -284,5 +287,34 @@ impl Keyspaces for ControllerKeyspaces {
         let control = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
         async move { control.delete_keyspace(request, deadline).await }.boxed()
+    }
+
+    fn create_index(
+        &self,
+        request: v1::CreateIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        let control = self.0.clone();
+        async move { control.create_index(request, ctx.deadline).await }.boxed()
+    }
+
+    fn drop_index(
+        &self,
+        request: v1::DropIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        let control = self.0.clone();
+        async move { control.drop_index(request, ctx.deadline).await }.boxed()
+    }
+
+    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>> {
+        let ctx = self.1.clone();
+        async move {
+            match ctx.member().filter(|member| member.identity.node == node) {
+                Some(member) => replica_statuses(&member),
+                None => ctx.status_of(node).await.map(|status| status.groups).unwrap_or_default(),
+            }
+        }
+        .boxed()
     }
 }

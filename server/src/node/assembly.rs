@@ -24,6 +24,7 @@ use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
 use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::index::Backfills;
 use coracle_server_request::route::{Router, RouterParts};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
@@ -130,7 +131,7 @@ impl Member {
         spawn_loops(ctx, &control);
         let catch_up = spawn_catch_up(ctx, &host, &router);
         let snapshots = Snapshots::new(feed_peers.clone(), parts.exec.clone());
-        let retention = spawn_feed_loops(ctx, &features);
+        let (retention, backfills) = spawn_feed_loops(ctx, &features);
         change_feed::connect(&control, &feed_peers, &retention);
         Ok(Arc::new(Self {
             identity,
@@ -139,6 +140,7 @@ impl Member {
             control,
             uploader,
             commits: features.commits.clone(),
+            backfills,
             door: Door::new(features),
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
@@ -161,16 +163,17 @@ fn log_damage(recovery: &Recovery) {
     }
 }
 
-/// Spawns the loops that start change logs, fix versions and hold history.
-fn spawn_feed_loops(ctx: &NodeContext, features: &Features) -> Arc<Retention> {
+/// Spawns the loops that start change logs, fix versions, fill indexes and hold history.
+fn spawn_feed_loops(ctx: &NodeContext, features: &Features) -> (Arc<Retention>, Arc<Backfills>) {
     let (exec, gossip, peers) = (&ctx.parts.exec, ctx.gossip.clone(), &features.feed);
+    let backfills = Backfills::new(features.router.clone(), ctx.parts.config.test.index_step_keys);
     exec.spawn(
         "change logs",
-        upkeep::run(peers.clone(), features.commits.clone(), ctx.stop.clone()),
+        upkeep::run(peers.clone(), features.commits.clone(), backfills.clone(), ctx.stop.clone()),
     );
     let retention = Retention::new(peers.clone(), Arc::new(move |id| gossip.full_majority(id)));
     exec.spawn("retention", retention.clone().run(ctx.stop.clone()));
-    retention
+    (retention, backfills)
 }
 
 /// Spawns the member's control and maintenance loops.

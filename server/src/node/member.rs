@@ -11,6 +11,7 @@ use coracle_server_request::feed::queues::TaskCounts;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::index::Backfills;
 use coracle_server_request::route::Router;
 use coracle_storage::log::{Damage, Log, Recovery};
 
@@ -33,6 +34,8 @@ pub(crate) struct Member {
     pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
     pub(crate) commits: Arc<Commits>,
+    /// Fills the indexes of the shards that it leads.
+    pub(crate) backfills: Arc<Backfills>,
     /// Source of versions that are fixed on all shards.
     pub(crate) snapshots: Arc<Snapshots>,
     /// The open watches.

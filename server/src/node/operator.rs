@@ -113,10 +113,7 @@ impl Operator for NodeContext {
                 .data_dir
                 .node_identity()
                 .map_or(local.start_count, |identity| identity.start_count),
-            groups: member
-                .iter()
-                .flat_map(|member| member.control.replica_statuses(true))
-                .collect(),
+            groups: member.as_deref().map(replica_statuses).unwrap_or_default(),
             peers: {
                 let peers = self.transport.status().into_iter();
                 let peers = peers.map(|peer| {
@@ -226,6 +223,17 @@ fn hot_shards(member: &Member) -> Vec<u64> {
     let mut shards = member.router.activity().hot_shards();
     shards.retain(|shard| member.host.group(ShardId(*shard)).is_some_and(|group| group.leads()));
     shards
+}
+
+/// Describes the node's replicas, with their members and indexes.
+pub(super) fn replica_statuses(member: &Member) -> Vec<v1::GroupStatus> {
+    let mut statuses = member.control.replica_statuses(true);
+    for status in &mut statuses {
+        if let Some(group) = member.host.group(ShardId(status.shard)) {
+            status.indexes = member.backfills.status(&group);
+        }
+    }
+    statuses
 }
 
 fn damage_reports(member: &Member) -> Vec<String> {

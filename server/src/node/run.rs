@@ -13,6 +13,7 @@ use coracle_server_base::config::{self, Config, Pace};
 use coracle_server_base::identity::Locking;
 use coracle_server_base::net::RealNet;
 use coracle_server_base::spans::{Sampler, SpanQueue};
+use coracle_server_control::{InitError, InitOptions};
 use coracle_storage::state::{Engines, RocksEngines, StateOptions};
 use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::{Exec, RealExec};
@@ -28,6 +29,7 @@ use super::at_rest::AtRest;
 use super::context::{Addresses, NodeParts};
 use super::memory::MemoryShares;
 use super::restart_check::RestartCheck;
+use crate::rpc::admin::Operator;
 
 /// Minimum number of stores to budget file descriptors for, since shards are created, split and
 /// moved at run time. A new cluster has 17.
@@ -179,6 +181,16 @@ impl RunningNode {
     /// See [`Node::trace`].
     pub fn trace(&self, sampler: Sampler) -> SpanQueue {
         self.node.trace(sampler)
+    }
+
+    /// Forms a cluster of this node alone, with one shard, unless it belongs to one. Resumes an
+    /// interrupted init.
+    pub async fn init_alone(&self, timeout: Duration) -> Result<(), String> {
+        let options = InitOptions { nodes: 1, shards: 1, replicas: 1, ..InitOptions::default() };
+        match self.node.ctx.init(options, Instant::now() + timeout).await {
+            Ok(_) | Err(InitError::AlreadyInitialized) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// See [`Node::ready`].

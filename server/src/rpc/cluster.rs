@@ -1,5 +1,6 @@
-//! Implements the gRPC cluster service: the shard map, its updates, and keyspaces. Reads come from
-//! the cache and need no quorum; only keyspace changes need the meta group (see [`Keyspaces`]).
+//! Implements the gRPC cluster service: the shard map, its updates, keyspaces and their indexes.
+//! Reads come from the cache and need no quorum; only changes need the meta group (see
+//! [`Keyspaces`]).
 
 use std::sync::Arc;
 
@@ -7,11 +8,12 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::feed::check_log_off;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
+    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, KeyspaceId, NodeId,
+    SYSTEM_KEYSPACE_NAME, ShardMap,
 };
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
-use coracle_proto::{cluster, limits, v1};
+use coracle_proto::{cluster, index, limits, v1};
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::route::Router;
@@ -23,11 +25,12 @@ use tonic::{Request, Response, Status};
 use super::close_signal::CloseSignal;
 use super::stream_messages::respond;
 
+mod indexes;
 mod map_watch;
 
 use map_watch::{MapSender, MapWatcher};
 
-/// Changes the cluster's keyspaces.
+/// Changes the cluster's keyspaces, and reaches the replicas that fill their indexes.
 pub trait Keyspaces: Send + Sync + 'static {
     /// Creates a keyspace from a validated request. Succeeds if it already exists with the same
     /// settings. With `validate_only` nothing is written.
@@ -52,6 +55,23 @@ pub trait Keyspaces: Send + Sync + 'static {
         request: v1::DeleteKeyspaceRequest,
         ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
+
+    /// Validates and creates an index. Succeeds if it already exists with the same definition.
+    fn create_index(
+        &self,
+        request: v1::CreateIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>>;
+
+    /// Drops an index, and returns it.
+    fn drop_index(
+        &self,
+        request: v1::DropIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>>;
+
+    /// Returns the statuses of a node's replicas, or none if it does not answer.
+    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>>;
 }
 
 /// The cluster service of a node.
@@ -86,6 +106,21 @@ impl ClusterApi {
         self.router.refresh(ctx.deadline).await;
         let keyspace = if id == 0 { self.router.keyspace_id(name, ctx).await? } else { id };
         Ok(Need { role: Role::Admin, keyspace, keyspace_name: name, keys: Keys::Prefix(b"") })
+    }
+
+    /// Returns a refreshed map, and the need to scan one of its keyspaces.
+    async fn need_to_scan<'a>(
+        &self,
+        name: &'a str,
+        ctx: &RequestContext,
+    ) -> Result<(Arc<ShardMap>, Need<'a>), Fault> {
+        self.check_role(false)?;
+        // Another node may have just created or dropped an index.
+        self.router.refresh(ctx.deadline).await;
+        let keyspace = self.router.keyspace_id(name, ctx).await?;
+        let need =
+            Need { role: Role::Scan, keyspace, keyspace_name: name, keys: Keys::Prefix(b"") };
+        Ok((self.router.current_map()?, need))
     }
 
     /// Fails if the cached map says that the cluster is no primary, unless `is_any_role`.
@@ -216,6 +251,80 @@ impl ClusterService for ClusterApi {
         let keyspace = caller.administer(&need, &request, act).await?;
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
     }
+
+    async fn create_index(
+        &self,
+        request: Request<v1::CreateIndexRequest>,
+    ) -> Result<Response<v1::CreateIndexResponse>, Status> {
+        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
+        let mut request = request.into_inner();
+        name_default(&mut request.keyspace);
+        let (map, scan) = self.need_to_scan(&request.keyspace, &ctx).await?;
+        let (rights, admin) = (caller.rights()?, Need { role: Role::Admin, ..scan });
+        // Programs declare their indexes at every start. Only a change needs an administrator.
+        if !rights.passes(&admin)
+            && rights.passes(&scan)
+            && let Some(index) = index::existing(keyspace_of(&map, &scan)?, &request)?
+        {
+            return Ok(Response::new(v1::CreateIndexResponse { index: Some(index) }));
+        }
+        let act = async {
+            let _permit = self.router.admission().admit(0)?;
+            self.keyspaces.create_index(request.clone(), ctx).await
+        };
+        let index = caller.administer(&admin, &request, act).await?;
+        Ok(Response::new(v1::CreateIndexResponse { index: Some(index) }))
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<v1::DropIndexRequest>,
+    ) -> Result<Response<v1::DropIndexResponse>, Status> {
+        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
+        let mut request = request.into_inner();
+        name_default(&mut request.keyspace);
+        let (_, scan) = self.need_to_scan(&request.keyspace, &ctx).await?;
+        let act = async {
+            let _permit = self.router.admission().admit(0)?;
+            self.keyspaces.drop_index(request.clone(), ctx).await
+        };
+        let index = caller.administer(&Need { role: Role::Admin, ..scan }, &request, act).await?;
+        Ok(Response::new(v1::DropIndexResponse { index: Some(index) }))
+    }
+
+    async fn list_indexes(
+        &self,
+        request: Request<v1::ListIndexesRequest>,
+    ) -> Result<Response<v1::ListIndexesResponse>, Status> {
+        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
+        let mut name = request.into_inner().keyspace;
+        name_default(&mut name);
+        let (map, scan) = self.need_to_scan(&name, &ctx).await?;
+        let rights = caller.rights()?;
+        if !rights.passes(&Need::cluster(Role::Monitor)) {
+            rights.authorize(caller.action(), &scan)?;
+        }
+        let _permit = self.router.admission().admit(0)?;
+        let keyspace = keyspace_of(&map, &scan)?;
+        let indexes = indexes::statuses(&*self.keyspaces, self.router.node(), &map, keyspace).await;
+        Ok(Response::new(v1::ListIndexesResponse { indexes }))
+    }
+}
+
+/// Spells out the keyspace that an empty name stands for.
+fn name_default(keyspace: &mut String) {
+    if keyspace.is_empty() {
+        keyspace.push_str(DEFAULT_KEYSPACE_NAME);
+    }
+}
+
+/// Returns the keyspace of a need, unless it was deleted since.
+fn keyspace_of<'a>(map: &'a ShardMap, need: &Need<'_>) -> Result<&'a Keyspace, Fault> {
+    let keyspace = map.keyspace_by_id(KeyspaceId(need.keyspace));
+    keyspace.ok_or_else(|| Fault::new(Reason::UnknownKeyspace, "the keyspace was just deleted"))
 }
 
 /// Returns the epoch of the caller's map, if the caller takes deltas.

@@ -158,8 +158,8 @@ impl KvService for Kv {
         let timer = RequestTimer::begin(self.metrics.scan.clone(), consistency, Instant::now());
         let begin = async {
             let guard = self.guard(&request, Operation::Scan).await?;
-            let scan =
-                Scan::begin(self.door.router().clone(), request.into_inner(), guard.ctx).await?;
+            let request = v1::ScanRequest { index: guard.query(), ..request.into_inner() };
+            let scan = Scan::begin(self.door.router().clone(), request, guard.ctx).await?;
             Ok((scan::open(scan, self.door.features().holds.clone(), &self.exec), guard))
         };
         stream_of(begin.await, timer)

@@ -280,7 +280,8 @@ fn check_prefix(prefix: [u8; PREFIX_BYTES], has_caller: bool) -> Result<usize, F
     };
     let got = u64::from(u32::from_be_bytes(length));
     if got > max {
-        return Err(LimitError { limit, field: "request", unit: "bytes", min: 0, max, got }.into());
+        let (field, unit) = ("request", "bytes");
+        return Err(LimitError { limit, field, unit, min: 0, max, got, mistake: None }.into());
     }
     Ok(got as usize)
 }

@@ -14,6 +14,7 @@ mod identity_open;
 mod identity_release;
 mod node_diagnosis;
 mod node_auto_init;
+mod node_indexes;
 mod node_joining;
 mod node_lifecycle;
 mod node_pods;

@@ -24,7 +24,7 @@ use crate::backup_harness::until;
 use crate::node_pods::Pods;
 
 const LONG: Duration = Duration::from_secs(30);
-const OLD: (&str, &str) = ("test.version", "0.6.0");
+pub(crate) const OLD: (&str, &str) = ("test.version", "0.6.0");
 const NEW: (&str, &str) = ("test.version", "0.7.0");
 
 async fn admin(pods: &Pods) -> AdminServiceClient<Channel> {
@@ -32,7 +32,7 @@ async fn admin(pods: &Pods) -> AdminServiceClient<Channel> {
 }
 
 /// Starts one pod for each release, and forms a cluster with a replica on each.
-async fn cluster(pods: &Pods, releases: &[(&str, &str)]) -> Vec<Node> {
+pub(crate) async fn cluster(pods: &Pods, releases: &[(&str, &str)]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (pod, release) in releases.iter().enumerate() {
         nodes.push(pods.start(pod, *release).await.unwrap());

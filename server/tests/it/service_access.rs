@@ -8,13 +8,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_proto::credentials::{ID_SECRET, Sha256};
+use coracle_proto::index;
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::v1::cluster_service_server::ClusterService;
+use coracle_proto::v1::field_value::Kind as FieldKind;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::kv_service_server::{KvService, KvServiceServer};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
+use coracle_server::rpc::cluster::ClusterApi;
 use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{request_bytes, response_bytes};
@@ -34,7 +39,8 @@ use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Request, Streaming};
 
-use crate::service_harness::{Nodes, fenced, get, key_on, put, shard_of, until};
+use crate::service_harness::{Nodes, fenced, get, key_on, put, shard_map, shard_of, until};
+use crate::service_kv::FailingKeyspaces;
 
 const TOKEN: &str = "coracle_1_secret";
 const AUDIT_FILE: &str = "/audit.log";
@@ -368,7 +374,7 @@ async fn a_reused_request_id_reveals_no_value_to_a_blind_write() {
         setup.kv.write(setup.request(request)).await.unwrap().into_inner()
     };
     let blind = |key: &'static str| {
-        let kind = Some(Kind::Put(v1::PutOperation { value: key.into(), ttl_ms: 0 }));
+        let kind = Some(Kind::Put(v1::PutOperation { value: key.into(), ..Default::default() }));
         v1::Operation { key: key.into(), condition: None, kind }
     };
     write(None, vec![blind("u/open"), blind("u/secret")]).await;
@@ -490,5 +496,103 @@ async fn a_batch_of_puts_obeys_full_disks_fences_and_audit_rules() {
     assert_eq!(send("default@7").await, Vec::<String>::new());
     let lines = setup.audit_lines().await;
     assert_eq!(lines.iter().filter(|line| line.contains(&key)).count(), 2, "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+/// Gives `rows` a filled index `ranks`, whose first field is the entity. Returns its declaration.
+async fn index_rows(setup: &Setup) -> v1::CreateIndexRequest {
+    let (keyspace, name) = ("rows".to_owned(), "ranks".to_owned());
+    let fields = vec!["entity".to_owned(), "$.rank".to_owned()];
+    let request = v1::CreateIndexRequest { keyspace, name, fields, ..Default::default() };
+    let mut map = shard_map(2);
+    index::create(&mut map, KeyspaceId(2), &request).unwrap();
+    setup.nodes.adopt(&map).await;
+    setup.nodes.until_filled().await;
+    request
+}
+
+fn reason_of<T>(result: Result<T, tonic::Status>) -> Option<Reason> {
+    result.err().map(|status| Fault::from_status(&status).reason)
+}
+
+#[tokio::test]
+async fn a_grant_on_an_entity_allows_only_the_queries_of_that_entity() {
+    let setup = Setup::start().await;
+    index_rows(&setup).await;
+    let rule = v1::AuditRule { reads: true, ..Default::default() };
+    setup.change(|policy| {
+        policy.grants[0].prefix = "ada/".into();
+        policy.audit_rules.push(rule);
+    });
+    let text = |it: &'static str| v1::FieldValue { kind: Some(FieldKind::Text(it.into())) };
+    for (equal, left_out, is_allowed) in [
+        (vec![text("ada")], false, true),
+        (vec![text("adam")], false, false),
+        (Vec::new(), false, false),
+        (Vec::new(), true, false),
+    ] {
+        let index = v1::IndexQuery { name: "ranks".into(), equal, left_out, ..Default::default() };
+        let (keyspace, index) = ("rows".to_owned(), Some(Box::new(index)));
+        let query = v1::ScanRequest { keyspace, index, ..Default::default() };
+        let streamed = async {
+            let opened = setup.client.clone().scan(setup.request(query.clone())).await;
+            opened?.into_inner().message().await
+        };
+        assert_eq!(reason_of(streamed.await), (!is_allowed).then_some(Reason::NotAllowed));
+        let piped = errors(setup.pipeline(vec![vec![Operation::Scan(query)]]).await).await;
+        assert_eq!(piped, Vec::from_iter((!is_allowed).then_some("NOT_ALLOWED")));
+    }
+    let lines = setup.audit_lines().await;
+    let is_query = |line: &&String| line.contains("query") && line.contains("ada/");
+    assert_eq!(lines.iter().filter(is_query).count(), 2, "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn only_an_administrator_changes_indexes_but_a_reader_repeats_and_lists_them() {
+    let setup = Setup::start().await;
+    let same = index_rows(&setup).await;
+    let api = ClusterApi::new(setup.nodes.one.router.clone(), Arc::new(FailingKeyspaces));
+    let reasons = async || {
+        let (keyspace, name) = (same.keyspace.clone(), same.name.clone());
+        let new = v1::CreateIndexRequest { name: "new".to_owned(), ..same.clone() };
+        let list = v1::ListIndexesRequest { keyspace: keyspace.clone() };
+        let dropped = v1::DropIndexRequest { keyspace, name, ..Default::default() };
+        [
+            reason_of(api.list_indexes(setup.request(list)).await),
+            reason_of(api.create_index(setup.request(same.clone())).await),
+            reason_of(api.create_index(setup.request(new)).await),
+            reason_of(api.drop_index(setup.request(dropped)).await),
+        ]
+    };
+    // Whatever reaches the controller fails there.
+    let (refused, passed) = (Some(Reason::NotAllowed), Some(Reason::NoQuorum));
+    assert_eq!(reasons().await, [None, None, refused, refused]);
+    setup.change(|policy| policy.grants = vec![grant(Role::Write)]);
+    assert_eq!(reasons().await, [refused; 4]);
+    setup.change(|policy| policy.grants = vec![grant(Role::Monitor)]);
+    assert_eq!(reasons().await, [None, refused, refused, refused]);
+    let keyspace = Some(v1::KeyspaceRef { id: 2, name: "rows".to_owned() });
+    setup.change(|policy| policy.grants = vec![v1::Grant { keyspace, ..grant(Role::Admin) }]);
+    assert_eq!(reasons().await, [None, passed, passed, passed]);
+    let lines = setup.audit_lines().await;
+    assert!(lines.iter().any(|line| line.contains("DropIndexRequest")), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn an_append_needs_write_on_its_keys_and_on_its_counter() {
+    let setup = Setup::start().await;
+    let append = v1::AppendOperation { counter: "a/last".into(), ..Default::default() };
+    let kind = Some(v1::operation::Kind::Append(append));
+    let operations = vec![v1::Operation { key: "a/msg/".into(), condition: None, kind }];
+    let birth = setup.nodes.one.router.now_ms();
+    let request_id = Some(v1::RequestId { client: 7, sequence: 1, birth, lowest_unanswered: 1 });
+    let write = v1::WriteRequest { keyspace: "rows".into(), operations, request_id, route: None };
+    for (prefix, is_allowed) in [("a/last", false), ("a/msg/", false), ("a/", true)] {
+        setup.change(|policy| policy.grants[1].prefix = prefix.into());
+        let written = setup.kv.write(setup.request(write.clone())).await;
+        assert_eq!(reason_of(written), (!is_allowed).then_some(Reason::NotAllowed), "{prefix}");
+    }
     setup.nodes.stop().await;
 }

@@ -45,7 +45,7 @@ use crate::service_harness::{Nodes, advance_time, get, key_on, put, until};
 /// HTTP/2's initial window, so that a client that does not read causes backpressure soon.
 const WINDOW: u32 = 65_535;
 
-struct FailingKeyspaces;
+pub(crate) struct FailingKeyspaces;
 
 impl Keyspaces for FailingKeyspaces {
     fn create(
@@ -73,6 +73,26 @@ impl Keyspaces for FailingKeyspaces {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let unknown = Fault::new(Reason::UnknownKeyspace, request.name);
         Box::pin(std::future::ready(Err(unknown)))
+    }
+
+    fn create_index(
+        &self,
+        request: v1::CreateIndexRequest,
+        _: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        Box::pin(std::future::ready(Err(Fault::new(Reason::NoQuorum, request.name))))
+    }
+
+    fn drop_index(
+        &self,
+        request: v1::DropIndexRequest,
+        _: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        Box::pin(std::future::ready(Err(Fault::new(Reason::NoQuorum, request.name))))
+    }
+
+    fn replicas_on(&self, _: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 }
 

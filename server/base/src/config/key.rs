@@ -561,6 +561,13 @@ pub(super) const KEYS: &[Key] = &[
              and files.",
     },
     Key {
+        name: "test.index_step_keys",
+        kind: Kind::Count(0, 1_000),
+        default_value: DefaultValue::Fixed("0"),
+        doc: "Fills indexes slowly, in steps of this many keys, so that a few keys take several \
+             steps. 0 disables this.",
+    },
+    Key {
         name: "test.mutant",
         kind: Kind::Name,
         default_value: DefaultValue::Fixed("none"),

@@ -85,6 +85,7 @@ pub(crate) fn name_of(operation: &Operation) -> &'static str {
         Operation::Commit(_) => "commit",
         Operation::Step(_) => "step",
         Operation::BatchGet(_) => "batch_get",
+        Operation::Scan(request) if request.index.is_some() => "query",
         Operation::Scan(_) => "scan",
         Operation::FixVersion(_) => "fix_version",
         Operation::DeleteRange(_) => "delete_range",

@@ -12,7 +12,7 @@ use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_raft::command::{self, Change, Condition};
+use coracle_raft::command::{self, Change, Condition, Lifetime};
 use coracle_server_base::shard_map::MapCache;
 
 /// Longest TTL of an empty value that does not count as data. Members renew their keys this way,
@@ -139,7 +139,7 @@ fn requested(part: &v1::Operation) -> Part<'_> {
         Some(PutKeepTtl(_) | Increment(_) | IncrementKeepTtl(_) | IncrementWithin(_)) => {
             Effect::Updates
         }
-        Some(Kind::IncrementClearTtl(_)) => Effect::Updates,
+        Some(Kind::IncrementClearTtl(_) | Kind::Append(_)) => Effect::Updates,
         Some(Delete(_)) => Effect::Deletes,
         Some(Kind::Touch(_)) => Effect::Touches,
         _ => Effect::Keeps,
@@ -149,8 +149,10 @@ fn requested(part: &v1::Operation) -> Part<'_> {
 
 fn proposed(part: &command::Operation) -> Part<'_> {
     let effect = match &part.change {
-        Change::Put { value, ttl_ms } => Effect::of_put(value, *ttl_ms),
+        Change::Put { value, lifetime: Lifetime::Ttl(ttl_ms) } => Effect::of_put(value, *ttl_ms),
+        Change::Put { .. } => Effect::Puts,
         Change::PutKeepTtl { .. }
+        | Change::Append { .. }
         | Change::Increment { .. }
         | Change::IncrementKeepTtl { .. }
         | Change::IncrementWithin { .. } => Effect::Updates,

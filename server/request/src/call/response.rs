@@ -196,8 +196,13 @@ pub fn value_bytes(entry: &Option<v1::Entry>) -> usize {
     entry.as_ref().map_or(0, |entry| entry.value.len())
 }
 
+/// Returns the bytes that an entry counts towards the size of its page.
+pub(crate) fn entry_bytes(found: &v1::KeyValue) -> usize {
+    found.key.len() + found.position.len() + value_bytes(&found.entry)
+}
+
 fn page_bytes(page: &v1::ScanResponse) -> usize {
-    page.entries.iter().map(|found| found.key.len() + value_bytes(&found.entry)).sum()
+    page.entries.iter().map(entry_bytes).sum()
 }
 
 /// Returns the bytes that admission control counts for a response until it is sent.

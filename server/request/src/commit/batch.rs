@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, RingId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::commit_item::Kind;
-use coracle_proto::{entity, limits, v1};
+use coracle_proto::{append, entity, limits, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
 use coracle_storage_env::Mutant;
@@ -17,7 +17,7 @@ use crate::call::context::Origin;
 use crate::call::request_ids::required_id;
 use crate::route::keyspaces::{open_keyspace, recreated_keyspace};
 use crate::route::place::Place;
-use crate::write::operations::operation_of;
+use crate::write::operations::checked_operation;
 
 /// A validated batch.
 pub(crate) struct Batch {
@@ -91,9 +91,14 @@ pub(crate) fn resolve(
         let keyspace = check_open(map, &item.keyspace, authorized, &id, origin)?;
         check_same_ring(map, first.get_or_insert(keyspace), keyspace)
             .map_err(|it| it.with(metadata::ITEM, index))?;
-        let operation = convert(keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
+        let operation =
+            convert(map, keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
         let (keyspace, position) = (keyspace.id.0, map.position_of(keyspace, &operation.key).0);
         let place = *places.entry(Entity { keyspace, position }).or_insert(parts.len());
+        // Only the home knows the order of the commits when it evaluates its share.
+        if place != 0 && matches!(operation.change, Change::Append { .. }) {
+            return Err(append::away_from_home().with(metadata::ITEM, index));
+        }
         if place == parts.len() {
             let write = Write { id, keyspace, position, epoch: 0, operations: Vec::new() };
             let (items, members) = Default::default();
@@ -157,7 +162,7 @@ pub(super) fn check_open<'a>(
     Ok(keyspace)
 }
 
-fn convert(keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
+fn convert(map: &ShardMap, keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
     let range = match &item.kind {
         // A decision holds no values, and the home cannot read another shard's history.
         Some(Kind::Operation(v1::Operation {
@@ -166,7 +171,7 @@ fn convert(keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Faul
             let message = "a get is valid only in a batch within one entity: use a transaction";
             return Err(Fault::invalid("operation.get", message));
         }
-        Some(Kind::Operation(operation)) => return operation_of(operation),
+        Some(Kind::Operation(operation)) => return checked_operation(map, keyspace, operation),
         Some(Kind::RangeCheck(range)) => range,
         None => {
             let message = "the item's kind is missing or unknown to this version";

@@ -56,21 +56,26 @@ impl Drop for PendingAudit<'_> {
     }
 }
 
-/// Writes an operation's keys to the audit log; for a range, its start, end and prefix.
+/// Writes an operation's keys to the audit log; for a range, its start, end and prefix; for an
+/// append, its prefix and counter.
 pub(super) fn audit(rights: &Rights, operation: &Operation, result: &DataResult) {
     let of_scan = |scan: &v1::ScanRequest| [&scan.start, &scan.end, &scan.prefix].map(Bytes::clone);
+    let of_part = |part: &v1::Operation| match &part.kind {
+        Some(v1::operation::Kind::Append(it)) => vec![part.key.clone(), it.counter.clone()],
+        _ => vec![part.key.clone()],
+    };
     let keys = match operation {
         Operation::Get(v1::GetRequest { key, .. })
         | Operation::Put(v1::PutRequest { key, .. })
         | Operation::Delete(v1::DeleteRequest { key, .. }) => vec![key.clone()],
         Operation::BatchGet(batch) => batch.keys.clone(),
-        Operation::Write(write) => write.operations.iter().map(|part| part.key.clone()).collect(),
+        Operation::Write(write) => write.operations.iter().flat_map(of_part).collect(),
         Operation::Scan(scan) => of_scan(scan).to_vec(),
         Operation::FixVersion(fix) => fix.page.as_deref().into_iter().flat_map(of_scan).collect(),
         Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
         Operation::Commit(commit) => {
             let keys_of = |item: &v1::CommitItem| match &item.kind {
-                Some(Kind::Operation(part)) => vec![part.key.clone()],
+                Some(Kind::Operation(part)) => of_part(part),
                 Some(Kind::RangeCheck(it)) => {
                     [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec()
                 }

@@ -17,6 +17,7 @@ use crate::call::fields::{name_of, request_id};
 use crate::call::growth::{grows, names_consumers};
 use crate::call::request_ids::missing_request_id;
 use crate::route::Router;
+use crate::scan::query;
 
 /// The keyspaces of a run, by their ids.
 #[derive(Default)]
@@ -25,11 +26,13 @@ pub(super) struct Keyspaces {
     pub(super) first: Option<u32>,
     /// A commit's items, as one operation for each of their keyspaces.
     shares: Vec<(Operation, u32)>,
+    /// A query, as the scan of all keys that it may return.
+    pub(super) scan: Option<Box<Operation>>,
 }
 
 impl Keyspaces {
     /// Looks up the keyspaces of a run's first call. A commit has its run to itself, and keeps
-    /// their ids if grants on them admit it.
+    /// their ids if grants on them admit it. So has a query, which keeps the id of its index.
     pub(super) async fn of(
         router: &Router,
         rights: &Rights,
@@ -37,7 +40,13 @@ impl Keyspaces {
     ) -> Result<Keyspaces, Fault> {
         let Operation::Commit(commit) = operation else {
             let first = keyspace_of(router, rights, operation, ctx).await?;
-            return Ok(Keyspaces { first, shares: Vec::new() });
+            let scan = match operation {
+                Operation::Scan(scan) if scan.index.is_some() => {
+                    Some(Box::new(Operation::Scan(Box::pin(query::bind(router, scan, ctx)).await?)))
+                }
+                _ => None,
+            };
+            return Ok(Keyspaces { first, shares: Vec::new(), scan });
         };
         limits::check_commit(&commit.items)?;
         let mut by_name: BTreeMap<&str, v1::CommitRequest> = BTreeMap::new();
@@ -54,7 +63,7 @@ impl Keyspaces {
         let ids: Vec<u32> = commit.items.iter().map(|item| by_id[&*item.keyspace]).collect();
         let first = ids.first().copied();
         commit.keyspace_ids = if rights.is_restricted() { ids } else { Vec::new() };
-        Ok(Keyspaces { first, shares })
+        Ok(Keyspaces { first, shares, scan: None })
     }
 
     /// Returns what an operation does in each keyspace.
@@ -62,6 +71,7 @@ impl Keyspaces {
         &'a self,
         operation: &'a Operation,
     ) -> impl Iterator<Item = (&'a Operation, u32)> {
+        let operation = self.scan.as_deref().unwrap_or(operation);
         let whole = self.first.filter(|_| self.shares.is_empty()).map(|id| (operation, id));
         whole.into_iter().chain(self.shares.iter().map(|(share, id)| (share, *id)))
     }

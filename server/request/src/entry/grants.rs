@@ -98,7 +98,12 @@ fn part_needs<E>(
     part: &v1::Operation,
     check: &mut impl FnMut(Role, Keys<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    use v1::operation::Kind::{Check, Delete, Get, Put, PutKeepTtl};
+    use v1::operation::Kind::{Append, Check, Delete, Get, Put, PutKeepTtl};
+    if let Some(Append(append)) = &part.kind {
+        check(Role::Write, Keys::Prefix(&part.key))?;
+        // Its number reveals the counter.
+        return key_needs(&append.counter, true, true, check);
+    }
     let is_blind = matches!(part.kind, Some(Put(_) | PutKeepTtl(_) | Delete(_)));
     let writes = !matches!(part.kind, Some(Check(_) | Get(_)));
     key_needs(&part.key, writes, !is_blind || part.condition.is_some(), check)
@@ -170,6 +175,10 @@ mod tests {
         ];
         let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
         assert_eq!(needs(write), ["Read f", "Write g", "Write h", "Read h", "Write i", "Read i"]);
+        let append = v1::AppendOperation { counter: "j/last".into(), ..Default::default() };
+        let operations = vec![part("j/msg/", Kind::Append(append), None)];
+        let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
+        assert_eq!(needs(write), ["Write j/msg/", "Write j/last", "Read j/last"]);
     }
 
     #[test]

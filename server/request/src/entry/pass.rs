@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
+use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_security::access::Rights;
 use coracle_server_security::limit::Turn;
@@ -25,6 +26,8 @@ pub(super) struct Pass<'a> {
     pub(super) is_stream: bool,
     pub(super) refused: Vec<CallResult>,
     pub(super) keyspace: Option<u32>,
+    /// See [`Keyspaces::scan`].
+    pub(super) scan: Option<Box<Operation>>,
     is_write: bool,
     /// With the index of each call.
     audits: Vec<(usize, PendingAudit<'a>)>,
@@ -35,12 +38,24 @@ pub(super) struct Pass<'a> {
 impl<'a> Pass<'a> {
     pub(super) fn new(admission: &'a Arc<Admission>, rights: Option<&'a Rights>) -> Pass<'a> {
         let (is_stream, refused, keyspace, is_write, audits, permit, turn) = Default::default();
-        Pass { admission, rights, is_stream, refused, keyspace, is_write, audits, permit, turn }
+        Pass {
+            admission,
+            rights,
+            is_stream,
+            refused,
+            keyspace,
+            scan: None,
+            is_write,
+            audits,
+            permit,
+            turn,
+        }
     }
 
     /// Notes a call that has passed its checks. Whatever becomes of it is audited from here on.
     pub(super) fn accept(&mut self, call: &Call, keyspaces: &Keyspaces) {
         (self.keyspace, self.is_write) = (keyspaces.first, is_write(&call.operation));
+        self.scan.clone_from(&keyspaces.scan);
         let Some(rights) = self.rights.filter(|_| !self.is_stream) else { return };
         for (part, keyspace) in keyspaces.parts(&call.operation) {
             if is_audited(rights, part, keyspace) {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server_security::access::{Caller, DataResult, Rights};
 use coracle_server_security::limit::Turn;
@@ -42,6 +43,7 @@ impl Door {
         pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
         let (Call { operation, ctx, .. }, keyspace) =
             run.pop().zip(pass.keyspace).ok_or_else(mismatched)?;
+        let operation = pass.scan.take().map_or(operation, |scan| *scan);
         let guard = StreamGuard { caller, operation, keyspace, was_audited: false.into(), ctx };
         guard.audit_once(&rights);
         Ok(guard)
@@ -49,6 +51,12 @@ impl Door {
 }
 
 impl StreamGuard {
+    /// Returns the stream's query, with the id of the index for which it was admitted.
+    pub fn query(&self) -> Option<Box<v1::IndexQuery>> {
+        let Operation::Scan(scan) = &self.operation else { return None };
+        scan.index.clone()
+    }
+
     /// Waits until the next part may be built. The turn lasts while it is built.
     pub async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
         let mut rights = self.caller.rights()?;

@@ -89,7 +89,7 @@ async fn erase_in(
     let scan = v1::ScanRequest { keyspace: queues.into(), start, ..Default::default() };
     let scan = v1::ScanRequest { prefix: entity.clone(), ..scan };
     let (mut deletes, mut next) = (Vec::new(), successor(&entity));
-    visit(router, scan, ctx, |v1::KeyValue { key, entry }| {
+    visit(router, scan, ctx, |v1::KeyValue { key, entry, .. }| {
         let v1::Entry { value, version, .. } = entry.unwrap_or_default();
         let letter = queue::decode(value).map(|task| v1::FailedChange::decode(task.body));
         if matches!(letter, Ok(Ok(it)) if it.keyspace == keyspace && it.key.starts_with(prefix)) {

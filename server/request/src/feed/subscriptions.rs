@@ -23,8 +23,8 @@ use coracle_proto::v1;
 
 use super::walk::{self, NAME_MAX, RULE};
 use crate::call::context::RequestContext;
+use crate::call::response::entry_bytes;
 use crate::route::Router;
-use crate::scan::page::entry_bytes;
 
 /// Timeout of one scan.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -231,7 +231,7 @@ mod tests {
 
     fn record(key: String, bytes: usize) -> v1::KeyValue {
         let entry = v1::Entry { value: vec![0; bytes].into(), ..Default::default() };
-        v1::KeyValue { key: key.into(), entry: Some(entry) }
+        v1::KeyValue { key: key.into(), entry: Some(entry), ..Default::default() }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Starts the change logs of the shards that this node leads, and fixes the versions that polls ask
-//! for. The same round finds entity locks and transaction records that need a task, so that those
-//! cost an idle node no timer.
+//! for. The same round finds entity locks, transaction records and indexes that need a task, so that
+//! those cost an idle node no timer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::leader::Leader;
 use super::peers::FeedPeers;
 use crate::commit::Commits;
+use crate::index::Backfills;
 
 /// Interval for looking for shards without a change log. Their writes until then are not logged.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -22,6 +23,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(1);
 pub fn run(
     peers: Arc<FeedPeers>,
     commits: Arc<Commits>,
+    backfills: Arc<Backfills>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -29,15 +31,16 @@ pub fn run(
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join(start_logs(leader, &commits), leader.fixer.run()) => {}
+            _ = join(start_logs(leader, &commits, &backfills), leader.fixer.run()) => {}
         }
     })
 }
 
-async fn start_logs(leader: &Leader, commits: &Commits) {
+async fn start_logs(leader: &Leader, commits: &Commits, backfills: &Arc<Backfills>) {
     loop {
         let groups = leader.led_groups();
         commits.tend_locks(&groups);
+        backfills.tend(&groups);
         if leader.check_enabled().is_ok() {
             let deadline = Instant::now() + leader.router.timing().stretch(START_TIMEOUT, 2);
             let mut starts = Vec::new();

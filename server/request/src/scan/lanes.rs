@@ -20,11 +20,12 @@ use tokio::sync::oneshot;
 
 use super::fix_version::{self, ShardVersion};
 use super::merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
-use super::page::{PAGE_BYTES_MIN, entry_bytes, page_entries};
+use super::page::{PAGE_BYTES_MIN, page_entries};
 use super::shard::Pages;
 use crate::admission::Reservation;
 use crate::call::context::RequestContext;
 use crate::call::error::mismatched;
+use crate::call::response::entry_bytes;
 use crate::route::{FAN_OUT_MAX, Router};
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages

@@ -12,7 +12,8 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use coracle_proto::v1;
 
-use super::page::entry_bytes;
+use super::page::sort_key;
+use crate::call::response::entry_bytes;
 
 /// Memory per entry in addition to its key and value; it dominates for small entries.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -75,13 +76,15 @@ impl ScanMerge {
         let buffer = &self.lanes[lane];
         assert!(buffer.has_more, "a finished lane gets no more pages");
         let in_order = buffer.examined.is_empty()
-            || entries.first().is_none_or(|first| self.is_after(&first.key, &buffer.examined));
-        if !in_order || !entries.is_sorted_by(|one, next| self.is_after(&next.key, &one.key)) {
+            || entries.first().is_none_or(|first| self.is_after(sort_key(first), &buffer.examined));
+        let is_sorted =
+            entries.is_sorted_by(|one, next| self.is_after(sort_key(next), sort_key(one)));
+        if !in_order || !is_sorted {
             return Err(OutOfOrder);
         }
         if has_more {
             let entries_beyond =
-                entries.last().is_some_and(|last| self.is_after(&last.key, &examined));
+                entries.last().is_some_and(|last| self.is_after(sort_key(last), &examined));
             let advanced = match buffer.examined.is_empty() {
                 true => !examined.is_empty(),
                 false => self.is_after(&examined, &buffer.examined),
@@ -162,21 +165,21 @@ impl ScanMerge {
     }
 
     fn head(&self, lane: usize) -> &Bytes {
-        &self.lanes[lane].entries.front().expect("lanes in `order` are not empty").key
+        sort_key(self.lanes[lane].entries.front().expect("lanes in `order` are not empty"))
     }
 
     /// Inserts a lane into `order` by its first key, or into `starved` if it is empty.
     fn requeue(&mut self, lane: usize) -> Result<(), OutOfOrder> {
         let LaneBuffer { entries, has_more, examined, .. } = &self.lanes[lane];
-        let Some(first) = entries.front() else {
+        let Some(first) = entries.front().map(sort_key) else {
             if *has_more {
                 self.starved.insert((examined.clone(), lane));
             }
             return Ok(());
         };
-        let leading = leading_bytes(&first.key);
+        let leading = leading_bytes(first);
         let position = |(other_leading, other): &(u128, usize)| {
-            let order = leading.cmp(other_leading).then_with(|| first.key.cmp(self.head(*other)));
+            let order = leading.cmp(other_leading).then_with(|| first.cmp(self.head(*other)));
             if self.reverse { order.reverse() } else { order }
         };
         match self.order.binary_search_by(position) {
@@ -202,7 +205,10 @@ mod tests {
 
     fn page(keys: &[&'static str]) -> Vec<v1::KeyValue> {
         keys.iter()
-            .map(|key| v1::KeyValue { key: Bytes::from_static(key.as_bytes()), entry: None })
+            .map(|key| v1::KeyValue {
+                key: Bytes::from_static(key.as_bytes()),
+                ..Default::default()
+            })
             .collect()
     }
 
@@ -334,8 +340,9 @@ mod tests {
                     let passed: Vec<_> = from.drain(..from.len().min(1 + random(6))).collect();
                     let examined = passed.last().map(|(key, _)| key.clone()).unwrap_or_default();
                     let visible = passed.into_iter().filter(|(_, visible)| *visible);
-                    let entries =
-                        visible.map(|(key, _)| v1::KeyValue { key, entry: None }).collect();
+                    let entries = visible
+                        .map(|(key, _)| v1::KeyValue { key, ..Default::default() })
+                        .collect();
                     merge.push_page(lane, entries, !from.is_empty(), examined).unwrap();
                 }
             }

@@ -4,9 +4,14 @@
 //! A page ends at its byte or entry limit, at the scan's limit, or after examining enough stored
 //! versions to occupy a thread for long. It may then be empty, but its token still advances. No
 //! iterator outlives a page.
+//!
+//! For a query, the range and the token consist of entries, and the page has the entries' keys.
+
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_proto::entity::{EntityRule, successor};
+use coracle_proto::index::{self, Query};
 use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
@@ -16,14 +21,16 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Entity;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::group::{FixedVersion, Group, LockScope};
-use coracle_raft::state_machine::ReadView;
+use coracle_raft::state_machine::{IndexReader, ReadView};
 use coracle_raft::types::Position;
 use coracle_storage::Error as StorageError;
 use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
 use coracle_storage::state::{Cursor, View, key};
 use tokio::time::Instant;
 
+use super::query;
 use crate::call::error::ServeError;
+use crate::call::response::{self, entry_bytes};
 use crate::get::consistency::{check_unchanged, unchanged_since};
 use crate::get::read::{check_retained, fix};
 
@@ -45,6 +52,10 @@ const DEAD_KEYS_MIN: usize = 4_096;
 const DEAD_KEY_BYTES: usize = 2 << 10;
 /// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
+/// Examined versions that a query's read of one key counts as, which allows a page a thousand.
+const STEPS_PER_READ: usize = 32;
+/// Entries whose keys a query reads together, and so in parallel from a slow disk.
+const READS_TOGETHER: usize = 256;
 /// Allocation chunk sizes for keys and values. Larger items get the size they need.
 const KEYS_BYTES: usize = 4 << 10;
 const VALUES_BYTES: usize = 16 << 10;
@@ -66,6 +77,15 @@ pub(crate) struct PageSpec {
     token: ScanToken,
     /// The version after which no examined key may have changed.
     unchanged_since: Option<u64>,
+    query: Option<Arc<QuerySpec>>,
+}
+
+/// A query, with what its errors need to know of its keyspace.
+#[derive(Debug)]
+struct QuerySpec {
+    query: Query,
+    keyspace_name: String,
+    revision: u64,
 }
 
 /// A version to fix, and what to read at it.
@@ -96,6 +116,8 @@ pub(crate) struct Page {
     done: bool,
     version: u64,
     dead: DeadKeys,
+    /// Entries that their keys do not yield.
+    pub(super) strays: u64,
 }
 
 /// The deleted and expired keys that a page skipped.
@@ -153,7 +175,11 @@ impl PageSpec {
         keyspace: &Keyspace,
         request: &v1::ScanRequest,
     ) -> Result<PageSpec, Fault> {
-        let range = Range::of(request);
+        let query = query::of(map, keyspace, request)?;
+        let range = match query.as_ref().map(Query::range) {
+            Some((start, end)) => Range { start: start.to_vec(), end: Some(end.to_vec()) },
+            None => Range::of(request),
+        };
         let token = if request.resume_token.is_empty() {
             let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
             ScanToken::begin(request, keyspace.id, at_version)
@@ -181,6 +207,10 @@ impl PageSpec {
             page_entries: page_entries(request),
             token,
             unchanged_since,
+            query: query.map(|query| {
+                let (keyspace_name, revision) = (keyspace.name.clone(), keyspace.revision);
+                Arc::new(QuerySpec { query, keyspace_name, revision })
+            }),
         };
         if let Some(since) = unchanged_since {
             keyspace.check_version(since)?;
@@ -194,6 +224,9 @@ impl PageSpec {
 
     /// Returns the entity if the whole range lies within one, and thus on one shard.
     pub(crate) fn entity(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
+        if let Some(spec) = &self.query {
+            return spec.query.entity().map(<[u8]>::to_vec);
+        }
         let end = self.range.end.as_deref().unwrap_or_default();
         keyspace.rule.entity_of_range(&self.range.start, end).map(<[u8]>::to_vec)
     }
@@ -236,7 +269,15 @@ impl PageSpec {
             true => range.start = page.last_key.to_vec(),
             false => range.end = Some([&page.last_key[..], &[0]].concat()),
         }
-        key::data_range(self.keyspace, &range.start, range.end.as_deref())
+        self.physical(&range)
+    }
+
+    fn physical(&self, range: &Range) -> std::ops::Range<Vec<u8>> {
+        let keyspace = match self.query {
+            Some(_) => index::hidden_keyspace(self.keyspace),
+            None => self.keyspace,
+        };
+        key::data_range(keyspace, &range.start, range.end.as_deref())
     }
 
     fn entries_max(&self) -> usize {
@@ -275,7 +316,7 @@ pub(crate) async fn read_page(
         let descriptor = view.descriptor.as_ref().filter(serves);
         let descriptor =
             descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
-        let page = page_spec.read(view.reader.view(), descriptor, version)?;
+        let page = page_spec.read(view, descriptor, version)?;
         Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
     let (page, at, arc) = if spec.entries_max() <= CACHED_ENTRIES_MAX {
@@ -283,6 +324,7 @@ pub(crate) async fn read_page(
     } else {
         group.read_scope_at(fixed, scope, deadline, read_fn).await??
     };
+    let page = page.ok_or_else(|| spec.unfilled(group))?;
     if page.dead.count >= DEAD_KEYS_MIN {
         group.report_dead_keys(spec.keyspace, spec.examined(&page), page.dead.since);
     }
@@ -338,22 +380,97 @@ pub(crate) async fn fix_version(
 }
 
 impl PageSpec {
+    /// Returns `None` if a query's index is not filled at the version.
     fn read(
         &self,
-        view: &dyn View,
+        view: &ReadView,
         descriptor: &Descriptor,
         version: u64,
-    ) -> Result<Page, ServeError> {
-        let mut page = Page { version, ..Page::default() };
-        if self.is_exhausted() {
-            page.done = true;
-            return Ok(page);
+    ) -> Result<Option<Page>, ServeError> {
+        let mut page = Page { version, done: self.is_exhausted(), ..Page::default() };
+        let index =
+            self.query.as_ref().map(|it| view.index_reader(self.keyspace, &it.query, version));
+        if matches!(index, Some(None)) {
+            return Ok(None);
         }
-        let range =
-            key::data_range(self.keyspace, &self.remaining.start, self.remaining.end.as_deref());
-        let cursor = view.seek(range, self.token.reverse)?;
-        let mut keys = KeyIter::new(view, cursor, self.token.reverse, version);
+        if page.done {
+            return Ok(Some(page));
+        }
+        let (view, reverse) = (view.reader.view(), self.token.reverse);
+        let cursor = view.seek(self.physical(&self.remaining), reverse)?;
+        let mut keys = KeyIter::new(view, cursor, reverse, version);
+        match index.flatten() {
+            Some(mut index) => {
+                self.add_indexed_keys(&mut page, &mut keys, &mut index)?;
+                page.strays = index.strays();
+            }
+            None => self.add_keys(&mut page, &mut keys, descriptor)?,
+        }
+        page.dead = keys.dead;
+        Ok(Some(page))
+    }
+
+    /// Builds the error for a query whose index a replica has not filled.
+    fn unfilled(&self, group: &Group) -> ServeError {
+        match self.query.as_deref() {
+            Some(it) if group.settings_revision(self.keyspace) <= it.revision => {
+                index::not_filled(&it.keyspace_name, &it.query.index().definition().name).into()
+            }
+            // A newer map may show that the index was dropped.
+            _ => ServeError::StaleRoute(group.descriptor()),
+        }
+    }
+
+    /// Adds the keys of the live entries among `entries`.
+    fn add_indexed_keys(
+        &self,
+        page: &mut Page,
+        entries: &mut KeyIter<'_>,
+        index: &mut IndexReader<'_>,
+    ) -> Result<(), StorageError> {
         let mut bytes = 0;
+        while !page.done && page.entries.len() < self.entries_max() && !entries.is_exhausted() {
+            let wanted = READS_TOGETHER.min(self.entries_max() - page.entries.len());
+            let (mut live, mut last, mut is_end) = (Vec::new(), None, false);
+            while live.len() < wanted && !entries.is_exhausted() {
+                let Some((entry, found)) = entries.next()? else {
+                    is_end = true;
+                    break;
+                };
+                live.extend(found.filter(|found| !found.absent).map(|_| entry.clone()));
+                last = Some(entry);
+            }
+            for (at, position) in live.iter().enumerate() {
+                if let Some((key, stored)) = index.read(&live[at..])? {
+                    entries.examined_bytes += stored.value.len();
+                    let value = if self.keys_only { Bytes::new() } else { stored.value.clone() };
+                    let entry = Some(v1::Entry { value, ..response::entry(stored) });
+                    let found = v1::KeyValue { key, entry, position: position.clone() };
+                    bytes += entry_bytes(&found);
+                    if bytes > self.page_bytes && !page.entries.is_empty() {
+                        return Ok(());
+                    }
+                    page.entries.push(found);
+                }
+                page.last_key = position.clone();
+                if entries.examined_bytes >= EXAMINED_BYTES_MAX {
+                    return Ok(());
+                }
+            }
+            entries.examined += live.len() * STEPS_PER_READ;
+            page.last_key = last.unwrap_or_else(|| page.last_key.clone());
+            page.done = is_end;
+        }
+        Ok(())
+    }
+
+    fn add_keys(
+        &self,
+        page: &mut Page,
+        keys: &mut KeyIter<'_>,
+        descriptor: &Descriptor,
+    ) -> Result<(), ServeError> {
+        let (mut bytes, version) = (0, page.version);
         // The last key examined, if it is not visible.
         let mut hidden = None;
         while page.entries.len() < self.entries_max() && !keys.is_exhausted() {
@@ -373,7 +490,8 @@ impl PageSpec {
                 let value = if self.keys_only { Bytes::new() } else { keys.take_value() };
                 let expires_at_ms = HybridTime(found.expires_at).ms();
                 let entry = v1::Entry { value, version: found.version, expires_at_ms };
-                let entry = v1::KeyValue { key: user_key, entry: Some(entry) };
+                let entry =
+                    v1::KeyValue { key: user_key, entry: Some(entry), position: Bytes::new() };
                 bytes += entry_bytes(&entry);
                 if bytes > self.page_bytes && !page.entries.is_empty() {
                     break;
@@ -386,8 +504,7 @@ impl PageSpec {
         }
         let last_visible = || page.entries.last().map(|entry| entry.key.clone());
         page.last_key = hidden.or_else(last_visible).unwrap_or_default();
-        page.dead = keys.dead;
-        Ok(page)
+        Ok(())
     }
 }
 
@@ -549,7 +666,7 @@ pub(crate) fn page_entries(request: &v1::ScanRequest) -> usize {
     }
 }
 
-/// Returns the bytes that an entry counts towards the page size.
-pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
-    entry.key.len() + entry.entry.as_ref().map_or(0, |entry| entry.value.len())
+/// Returns what orders a result: its position in a query, and otherwise its key.
+pub(super) fn sort_key(found: &v1::KeyValue) -> &Bytes {
+    if found.position.is_empty() { &found.key } else { &found.position }
 }

@@ -109,6 +109,7 @@ fn end_read(
     at.check_keyspace()?;
     if let Some(page) = page {
         at.router.parts.loads.count(at.place.shard, PageSpec::load_keys(page), 0);
+        at.router.metrics().index_strays.inc_by(page.strays);
     }
     at.router.stages.observe(Stage::Read, began.elapsed());
     at.trace.add(TraceStep::Read, began.elapsed());

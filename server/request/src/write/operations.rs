@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::Keyspace;
-use coracle_proto::v1;
-use coracle_raft::command::{self, Change, Condition};
+use coracle_proto::shard_map::{Keyspace, ShardMap};
+use coracle_proto::{append, formats, v1};
+use coracle_raft::command::{self, Change, Condition, Lifetime};
 
 pub(super) fn single_operation(
     key: &Bytes,
@@ -15,30 +15,54 @@ pub(super) fn single_operation(
     Ok(vec![command::Operation { key: key.clone(), condition, change }])
 }
 
+/// Checks and converts an operation of a caller's batch. The node that a request enters does so
+/// before it forwards, so no earlier release gets a field that it would ignore.
+pub(crate) fn checked_operation(
+    map: &ShardMap,
+    keyspace: &Keyspace,
+    operation: &v1::Operation,
+) -> Result<command::Operation, Fault> {
+    formats::require_for_operation(map.active_version(), operation)?;
+    append::check_entity(keyspace, operation)?;
+    operation_of(operation)
+}
+
 /// Converts an operation of a batch.
 pub(crate) fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> {
     use v1::operation::Kind;
     let change = match &operation.kind {
-        Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },
+        Some(Kind::Put(put)) => {
+            let lifetime = Lifetime::new(put.ttl_ms, put.expires_at_ms);
+            Change::Put { value: put.value.clone(), lifetime }
+        }
         Some(Kind::Delete(_)) => Change::Delete,
         Some(Kind::Increment(increment)) => {
-            Change::IncrementKeepTtl { by: increment.by, ttl_ms: 0 }
+            Change::IncrementKeepTtl { by: increment.by, lifetime: Lifetime::FOREVER }
         }
         Some(Kind::IncrementKeepTtl(increment)) => {
-            Change::IncrementKeepTtl { by: increment.by, ttl_ms: increment.ttl_ms }
+            let lifetime = Lifetime::new(increment.ttl_ms, increment.expires_at_ms);
+            Change::IncrementKeepTtl { by: increment.by, lifetime }
         }
         Some(Kind::IncrementClearTtl(increment)) => Change::Increment { by: increment.by },
         Some(Kind::Check(_)) => Change::Check,
-        Some(Kind::Touch(touch)) => Change::Touch { ttl_ms: touch.ttl_ms },
+        Some(Kind::Touch(touch)) => {
+            Change::Touch { lifetime: Lifetime::new(touch.ttl_ms, touch.expires_at_ms) }
+        }
         Some(Kind::PutKeepTtl(put)) => {
-            Change::PutKeepTtl { value: put.value.clone(), ttl_ms: put.ttl_ms }
+            let lifetime = Lifetime::new(put.ttl_ms, put.expires_at_ms);
+            Change::PutKeepTtl { value: put.value.clone(), lifetime }
         }
         Some(Kind::IncrementWithin(increment)) => {
             let (min, max) = (increment.min.unwrap_or(i64::MIN), increment.max.unwrap_or(i64::MAX));
             if min > max {
                 return Err(Fault::invalid("increment_within.min", "min is above max"));
             }
-            Change::IncrementWithin { by: increment.by, ttl_ms: increment.ttl_ms, min, max }
+            let lifetime = Lifetime::new(increment.ttl_ms, increment.expires_at_ms);
+            Change::IncrementWithin { by: increment.by, lifetime, min, max }
+        }
+        Some(Kind::Append(it)) => {
+            let lifetime = Lifetime::new(it.ttl_ms, it.expires_at_ms);
+            Change::Append { counter: it.counter.clone(), value: it.value.clone(), lifetime }
         }
         Some(Kind::Get(_)) => Change::Get,
         None => {

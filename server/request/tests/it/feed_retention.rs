@@ -241,7 +241,13 @@ async fn a_change_log_that_is_or_was_off_is_a_gap() {
     for (node, shard) in [(&nodes.one, 1), (&nodes.one, 2), (&nodes.two, 3), (&nodes.two, 4)] {
         let group = node.host.group(ShardId(shard)).unwrap();
         for (revision, change_log_off) in [(1, true), (2, false)] {
-            let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off };
+            let settings = Settings {
+                keyspace: 1,
+                history_ms: 60_000,
+                revision,
+                change_log_off,
+                indexes: None,
+            };
             group.update_settings(vec![settings]).await.unwrap();
         }
     }

@@ -514,7 +514,8 @@ async fn switch_log(nodes: &Nodes, revision: u64, off_in_map: bool, change_log_o
     for node in [&nodes.one, &nodes.two] {
         node.map.update_from_proto(&map).expect("a valid map");
     }
-    let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off };
+    let settings =
+        Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off, indexes: None };
     let group = nodes.one.host.group(ShardId(1)).expect("node 1 has shard 1");
     group.update_settings(vec![settings]).await.expect("the replica leads");
 }

@@ -7,6 +7,7 @@ mod feed_changes;
 mod feed_retention;
 mod feed_watch;
 mod mutants;
+mod service_append;
 mod service_closed;
 mod service_commit;
 mod service_counters;
@@ -14,6 +15,7 @@ mod service_delete;
 mod service_forward;
 #[allow(dead_code, reason = "the tests of `server` use the rest")]
 mod service_harness;
+mod service_index;
 mod service_locked_reads;
 mod service_queue;
 mod service_rings;

@@ -152,7 +152,13 @@ async fn a_group_that_knows_a_newer_fence_refuses_the_old_one() {
     install(&nodes, &fenced(2, 7));
     let request = put_in("default@7", &key_on(1));
     nodes.one.put(request.clone()).await.unwrap();
-    let settings = Settings { keyspace: 1, history_ms: 60_000, revision: 1, change_log_off: false };
+    let settings = Settings {
+        keyspace: 1,
+        history_ms: 60_000,
+        revision: 1,
+        change_log_off: false,
+        indexes: None,
+    };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let refused = nodes.one.put(v1::PutRequest { route, ..request }).await.unwrap_err();
@@ -165,9 +171,15 @@ async fn close_for_imports(nodes: &Nodes, revision: u64, fence: u64) {
     let mut map = fenced(1 + revision, fence);
     map.keyspaces[1].revision = revision;
     install(nodes, &map);
-    let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off: false };
+    let settings = Settings {
+        keyspace: 1,
+        history_ms: 60_000,
+        revision,
+        change_log_off: false,
+        indexes: None,
+    };
     for group in [&nodes.one, &nodes.two].into_iter().flat_map(|node| node.host.groups()) {
-        group.update_settings(vec![settings]).await.unwrap();
+        group.update_settings(vec![settings.clone()]).await.unwrap();
     }
 }
 
@@ -487,7 +499,13 @@ async fn a_replica_serves_no_stale_read_until_it_has_passed_the_opening() {
     let request = v1::GetRequest { read, ..get(&key) };
     let served = nodes.one.get(request.clone()).await.unwrap().served.unwrap();
     assert_eq!(served.staleness_ms, 0, "the read was linearizable");
-    let settings = Settings { keyspace: 1, history_ms: 60_000, revision: 1, change_log_off: false };
+    let settings = Settings {
+        keyspace: 1,
+        history_ms: 60_000,
+        revision: 1,
+        change_log_off: false,
+        indexes: None,
+    };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
     assert!(nodes.one.get(request).await.unwrap().served.unwrap().staleness_ms > 0);
     nodes.stop().await;

@@ -299,7 +299,13 @@ async fn a_home_that_has_missed_a_restore_decides_nothing_until_it_has_the_map()
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let request = v1::CommitRequest { route, ..with_id(&nodes, transfer()) };
     // The home's log has the closing and the opening, and neither node's map has.
-    let settings = Settings { keyspace: 1, history_ms: 60_000, revision: 2, change_log_off: false };
+    let settings = Settings {
+        keyspace: 1,
+        history_ms: 60_000,
+        revision: 2,
+        change_log_off: false,
+        indexes: None,
+    };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
     let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::StaleRoute, Outcome::NotApplied));
@@ -620,7 +626,13 @@ async fn a_batch_within_a_shard_needs_the_fence_of_each_closed_keyspace() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_within_a_shard_is_refused_if_only_the_log_knows_of_a_closing() {
     let nodes = Nodes::start().await;
-    let settings = Settings { keyspace: 2, history_ms: 60_000, revision: 1, change_log_off: false };
+    let settings = Settings {
+        keyspace: 2,
+        history_ms: 60_000,
+        revision: 1,
+        change_log_off: false,
+        indexes: None,
+    };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let request = v1::CommitRequest { route, ..with_id(&nodes, count_key_and_row(1)) };

@@ -12,7 +12,10 @@ use coracle_server_request::call::context::RequestContext;
 use crate::service_harness::{Nodes, get, key_on, put};
 
 pub(crate) fn increment(key: &str, ttl_ms: u64) -> Operation {
-    write(key, Kind::IncrementKeepTtl(v1::IncrementKeepTtlOperation { by: 1, ttl_ms }))
+    write(
+        key,
+        Kind::IncrementKeepTtl(v1::IncrementKeepTtlOperation { by: 1, ttl_ms, expires_at_ms: 0 }),
+    )
 }
 
 pub(crate) fn write(key: &str, kind: Kind) -> Operation {

@@ -13,12 +13,13 @@ use coracle_proto::formats::NEWEST;
 use coracle_proto::peer::StepsRequest;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
-use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, NodeId, ShardId, ShardMap};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{IndexSet, Settings};
 use coracle_raft::error::GroupError;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
@@ -39,6 +40,7 @@ use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
 use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::index::Backfills;
 use coracle_server_request::route::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_server_security::access::{Access, AccessParts, Caller, Rights};
 use coracle_server_security::tls::Channel;
@@ -66,6 +68,9 @@ pub(crate) const SEED: u64 = 7;
 
 /// The id of the second ring in [`ring_map`].
 pub(crate) const US: u64 = 7;
+
+/// Keys in a step of a backfill.
+const STEP_KEYS: u32 = 16;
 
 /// The wall clock of all nodes, which a test can advance.
 pub(crate) struct TestClock {
@@ -298,12 +303,15 @@ pub(crate) struct TestFeed {
 }
 
 impl TestFeed {
-    fn start(features: &Features, exec: Arc<dyn Exec>, stop: &CancellationToken) -> TestFeed {
+    fn start(
+        features: &Features,
+        backfills: Arc<Backfills>,
+        exec: Arc<dyn Exec>,
+        stop: &CancellationToken,
+    ) -> TestFeed {
         let peers = features.feed.clone();
-        exec.spawn(
-            "change logs",
-            Box::pin(upkeep::run(peers.clone(), features.commits.clone(), stop.clone())),
-        );
+        let commits = features.commits.clone();
+        exec.spawn("change logs", upkeep::run(peers.clone(), commits, backfills, stop.clone()));
         let snapshots = Snapshots::new(peers.clone(), exec.clone());
         let watches = Watches::start(peers.clone(), snapshots.clone(), exec);
         TestFeed { peers, snapshots, watches }
@@ -312,6 +320,7 @@ impl TestFeed {
 
 pub(crate) struct Node {
     pub(crate) feed: TestFeed,
+    pub(crate) backfills: Arc<Backfills>,
     pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
     pub(crate) map: Arc<MapCache>,
@@ -450,6 +459,33 @@ impl Nodes {
         Nodes { one, two, net, clock, _dir: dir }
     }
 
+    /// Gives both nodes a map, and their shards its keyspaces' settings, as the control plane would.
+    pub(crate) async fn adopt(&self, map: &v1::ShardMap) {
+        for node in [&self.one, &self.two] {
+            node.map.update_from_proto(map).expect("a valid map");
+            let map = node.map.current().expect("a map");
+            let settings = |keyspace: &Keyspace| Settings {
+                keyspace: keyspace.id.0,
+                history_ms: keyspace.history_ms,
+                revision: keyspace.revision,
+                change_log_off: keyspace.change_log_off,
+                indexes: IndexSet::of(&map, keyspace),
+            };
+            let changed = map.keyspaces().filter(|keyspace| keyspace.revision > 0);
+            let changed: Vec<Settings> = changed.map(settings).collect();
+            for group in node.host.groups() {
+                group.update_settings(changed.clone()).await.expect("a healthy group");
+            }
+        }
+    }
+
+    /// Waits until all shards have filled their indexes.
+    pub(crate) async fn until_filled(&self) {
+        for group in [&self.one, &self.two].into_iter().flat_map(|node| node.host.groups()) {
+            until(|| group.indexes().iter().all(|fill| fill.filled_at.is_some())).await;
+        }
+    }
+
     /// Advances all timers of a paused clock, but not the nodes' wall clock.
     pub(crate) async fn advance_timers(&self, time: Duration) {
         self.clock.ahead_ms.fetch_sub(time.as_millis() as i64, Ordering::SeqCst);
@@ -531,13 +567,13 @@ async fn start(
     };
     let door = Door::new(Features::new(parts, true));
     net.doors.lock().insert(node, door.clone());
-    let feed = TestFeed::start(door.features(), exec, &stop);
-    let (map, router) = (cache, door.router().clone());
+    let backfills = Backfills::new(door.router().clone(), STEP_KEYS);
     Node {
-        feed,
+        feed: TestFeed::start(door.features(), backfills.clone(), exec, &stop),
+        backfills,
+        router: door.router().clone(),
         door,
-        router,
-        map,
+        map: cache,
         source,
         gate,
         draining,

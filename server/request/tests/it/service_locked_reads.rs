@@ -12,7 +12,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::clock::{Clock, HybridTime};
-use coracle_raft::command::{self, Action, Change, Entity, RequestId, Step};
+use coracle_raft::command::{self, Action, Change, Entity, Lifetime, RequestId, Step};
 use coracle_raft::group::Group;
 use coracle_raft::locks::Lock;
 use coracle_server_request::call::context::RequestContext;
@@ -43,7 +43,7 @@ impl Pending {
         let position = map.position_of(map.keyspace("default").unwrap(), key.as_bytes()).0;
         let created_ms = nodes.clock.now_ms();
         let id = RequestId { client: 9, sequence: 1, created_ms, lowest_unanswered: 1 };
-        let change = Change::Put { value: "new".into(), ttl_ms: 0 };
+        let change = Change::Put { value: "new".into(), lifetime: Lifetime::FOREVER };
         let operations = vec![command::Operation { key: key.into(), condition: None, change }];
         let write = command::Write { id, keyspace: 1, position, epoch: 0, operations };
         let entity = write.entity();

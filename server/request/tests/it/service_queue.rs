@@ -55,7 +55,7 @@ impl Jobs {
     }
 
     fn push_of(&self, due_ms: u64, id: u128, body: impl Into<Bytes>) -> v1::Operation {
-        let put = v1::PutOperation { value: new_record(body.into(), 1), ttl_ms: 0 };
+        let put = v1::PutOperation { value: new_record(body.into(), 1), ..Default::default() };
         let key = QueueKey::Due(due_ms, id).encode(&self.name);
         v1::Operation { key, condition: None, kind: Some(v1::operation::Kind::Put(put)) }
     }
@@ -246,7 +246,7 @@ async fn a_receipt_outlasts_its_extensions_but_not_another_take() {
 async fn a_task_is_dead_after_its_last_attempt_and_so_is_a_value_that_is_no_task() {
     let jobs = Jobs::start().await;
     let mut other = jobs.push_of(1, 1, "");
-    let put = v1::PutOperation { value: Bytes::from_static(&[0xff]), ttl_ms: 0 };
+    let put = v1::PutOperation { value: Bytes::from_static(&[0xff]), ..Default::default() };
     other.kind = Some(v1::operation::Kind::Put(put));
     jobs.write(vec![other, jobs.push_of(2, 2, "")]).await;
     for attempt in [1, 2] {
@@ -268,7 +268,7 @@ async fn a_new_leader_buries_no_task_for_a_lease() {
     let jobs = Jobs::start().await;
     let taken_ms = jobs.now_ms() - 9_000;
     let record = v1::TaskRecord { attempts: 1, taken_ms, ..Default::default() };
-    let put = v1::PutOperation { value: record.encode_to_vec().into(), ttl_ms: 0 };
+    let put = v1::PutOperation { value: record.encode_to_vec().into(), ..Default::default() };
     let kind = Some(v1::operation::Kind::Put(put));
     jobs.write(vec![v1::Operation { kind, ..jobs.push_of(taken_ms + 5_000, 1, "") }]).await;
     let take = v1::TakeRequest { attempts_max: 1, lease_ms: 5_000, ..jobs.request(1) };

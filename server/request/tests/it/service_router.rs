@@ -510,7 +510,8 @@ async fn full_disk_lets_a_worker_take_a_task() {
     assert_eq!(nodes.one.put(push("mail/new")).await.unwrap_err().reason, Reason::DiskFull);
     let take = |condition| {
         let (kind, key) = (Some(Kind::Delete(Default::default())), "mail/due".into());
-        let taken = Some(Kind::Put(v1::PutOperation { value: "task".into(), ttl_ms: 0 }));
+        let taken =
+            Some(Kind::Put(v1::PutOperation { value: "task".into(), ..Default::default() }));
         let operations = vec![
             v1::Operation { key, condition, kind },
             v1::Operation { key: "mail/taken".into(), condition: None, kind: taken },
@@ -607,8 +608,13 @@ async fn overload_is_refused_and_draining_node_serves() {
 /// Makes shard 1 apply the deletion of a keyspace that stays in the nodes' maps.
 async fn apply_deletion(nodes: &Nodes, name: &str) {
     let keyspace = nodes.one.map.current().unwrap().keyspace(name).unwrap().id.0;
-    let deleted =
-        Settings { keyspace, history_ms: 0, revision: REVISION_DELETED, change_log_off: false };
+    let deleted = Settings {
+        keyspace,
+        history_ms: 0,
+        revision: REVISION_DELETED,
+        change_log_off: false,
+        indexes: None,
+    };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![deleted]).await.unwrap();
 }
 

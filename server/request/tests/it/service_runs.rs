@@ -40,7 +40,7 @@ fn errors(ready: Vec<Vec<CallResult>>) -> Vec<Option<Reason>> {
 #[tokio::test(start_paused = true)]
 async fn writes_of_every_kind_share_one_entry_and_are_applied_once() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
-    let touch = write(&key, Kind::Touch(v1::TouchOperation { ttl_ms: 60_000 }));
+    let touch = write(&key, Kind::Touch(v1::TouchOperation { ttl_ms: 60_000, expires_at_ms: 0 }));
     let writes = vec![delete(&key), Operation::Put(put(&key, "5")), increment(&key, 0), touch];
     let writes = with_ids(&nodes.one, writes);
     for is_retry in [false, true] {

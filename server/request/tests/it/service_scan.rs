@@ -262,7 +262,8 @@ async fn short_scan_sends_one_request_per_shard() {
 async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let nodes = Nodes::start().await;
     let row = |number: usize| Bytes::from(format!("r/{number:06}"));
-    let value = || v1::operation::Kind::Put(v1::PutOperation { value: "v".into(), ttl_ms: 0 });
+    let value =
+        || v1::operation::Kind::Put(v1::PutOperation { value: "v".into(), ..Default::default() });
     let gone = || v1::operation::Kind::Delete(v1::DeleteOperation {});
     for number in (0..36_000).step_by(1_000) {
         write_rows(&nodes.one, number, gone).await;

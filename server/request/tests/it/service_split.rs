@@ -41,7 +41,7 @@ pub(crate) async fn split(nodes: &Nodes) -> Split {
 }
 
 /// Returns the map after the split.
-fn newer(split: &Split) -> v1::ShardMap {
+pub(crate) fn newer(split: &Split) -> v1::ShardMap {
     let mut map = shard_map(2);
     let parent = map.shards.iter_mut().find(|shard| shard.id == PARENT).expect("the parent");
     let (_, middle) = split.parent.arc.expect("an arc");

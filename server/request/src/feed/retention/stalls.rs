@@ -219,7 +219,7 @@ impl Records {
             ..Default::default()
         };
         let (mut records, mut bytes) = (Records::default(), 0);
-        let add = |v1::KeyValue { key, entry }| {
+        let add = |v1::KeyValue { key, entry, .. }| {
             let entry = entry.unwrap_or_default();
             bytes += key.len() + entry.value.len();
             records.add(&key, &entry);
@@ -267,7 +267,10 @@ impl Records {
                         .cursors
                         .iter_mut()
                         .for_each(|arc| arc.version = arc.version.max(version));
-                    Kind::Put(v1::PutOperation { value: record.encode_to_vec().into(), ttl_ms: 0 })
+                    Kind::Put(v1::PutOperation {
+                        value: record.encode_to_vec().into(),
+                        ..Default::default()
+                    })
                 }
                 _ => Kind::Check(v1::CheckOperation::default()),
             };
