@@ -50,6 +50,7 @@ fn touch(metrics: &Metrics) {
     metrics.storage_key_info.with(["0a1b"]).set(1);
     metrics.transactions.with(["committed"]).inc();
     metrics.conflicts.with(["changed"]).inc();
+    metrics.index_steps.with(["fill"]).inc();
     metrics.peer_round_trip_seconds.with(["n2"]).set(0.25);
     for family in [
         &metrics.nodes_wanted,
