@@ -21,6 +21,7 @@ mod one_leader_per_term;
 mod monotonic_terms;
 mod progress_is_in_order;
 pub mod replicas_agree;
+pub mod indexes_are_filled;
 mod vote_embargo;
 mod terms_rise_with_the_log;
 pub mod reads;

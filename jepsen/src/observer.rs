@@ -2,9 +2,9 @@
 //! when a node relies on it, whether or not harm follows.
 //!
 //! It reads only bytes in released formats, as they pass the simulated network, disks and stores.
-//! It needs no failpoint and takes no virtual time. `leases`, `durability`, `results`, `replicas`
-//! and `requests` hold the rules, and each says why it raises no false alarm. The other modules
-//! decode bytes for them.
+//! It needs no failpoint and takes no virtual time. `leases`, `durability`, `results`, `entries`,
+//! `replicas` and `requests` hold the rules, and each says why it raises no false alarm. The other
+//! modules decode bytes for them.
 //!
 //! Replica ids and log positions must be unique, so it observes one cluster, and no recovery.
 
@@ -12,6 +12,7 @@ mod decode;
 mod leases;
 mod durability;
 mod results;
+mod entries;
 mod replicas;
 mod requests;
 mod log_files;
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 
 use client_wire::ClientWire;
 use durability::Durability;
+pub use entries::{ENTRIES_MATCH, Records};
 use leases::Leases;
 pub use log_files::ObservedFs;
 use peer_wire::PeerWire;

@@ -366,6 +366,7 @@ impl Run {
         let coverage = &self.cluster.failpoints.coverage;
         coverage.record_times(Situation::UnknownWasApplied, unknown_applied(&history) as u64);
         coverage.record_times(Situation::PutsSentTogether, puts_sent_together(&history) as u64);
+        self.sides.iter().flat_map(|side| (side.situations)()).for_each(|it| coverage.record(it));
         let half_open = self.cluster.net.half_open();
         coverage.record_times(Situation::HalfOpenConnection, half_open);
         let hit_counts = self.cluster.failpoints.hit_counts();

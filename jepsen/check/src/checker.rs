@@ -17,6 +17,7 @@ pub mod cycles;
 pub mod transfers;
 pub mod tickets;
 pub mod ballots;
+pub mod indexes;
 pub mod witness;
 pub mod search;
 pub mod shrink;

@@ -124,6 +124,14 @@ situations! {
     QueuedResultsCopied = "queued-results-copied",
     /// Small puts that a client sent together are acknowledged from one entry.
     PutsSentTogether = "puts-sent-together",
+    /// A query returns keys during the faults, and is compared with a scan.
+    QueryChecked = "query-checked",
+    /// A query is refused, because its index is not filled or is dropped.
+    QueryRefused = "query-refused",
+    /// An index is filled from existing keys during the faults.
+    IndexFilled = "index-filled",
+    /// A reader finds appends after its last number.
+    AppendsFollowed = "appends-followed",
 }
 
 #[cfg(test)]

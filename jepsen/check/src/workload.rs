@@ -19,6 +19,7 @@ pub mod append;
 pub mod transfer;
 pub mod ticket;
 pub mod busy;
+pub mod index;
 
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 use crate::checker::Violation;
 use crate::history::calls::{Call, CallEnd, Calls};
 use crate::ring;
+use crate::situation::Situation;
 
 /// The state of one workload client.
 pub struct Actor {
@@ -130,6 +132,11 @@ pub trait Workload: 'static {
 
     /// Returns the violations in a history.
     fn check(calls: &[Call<Self::Op>]) -> Vec<Violation>;
+
+    /// Returns the situations that a history shows, each as often as it does.
+    fn situations(_calls: &[Call<Self::Op>]) -> Vec<Situation> {
+        Vec::new()
+    }
 }
 
 /// Runs `work` until the stop signal cancels it.

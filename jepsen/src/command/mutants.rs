@@ -29,6 +29,9 @@
 //! The mutants of rounds need the workload `busy`. `reserves-out-of-order` only stalls batches, so it
 //! needs `simulation::contention` on a cluster with fast links and disks.
 //!
+//! Those of indexes and appends need the workload `index`. Queries pass over stray entries, so only
+//! `observer::entries` detects a mutant that leaves them.
+//!
 //! A mutant of the change feed runs with its workload in every seed, and only that workload's
 //! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
 //! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the
@@ -189,6 +192,9 @@ impl RunKind {
             }
             _ if OF_ROUNDS.contains(&mutant) => {
                 RunKind { transactions: Some(TransactionWorkload::Busy), ..ordinary }
+            }
+            _ if Mutant::OF_INDEXES.contains(&mutant) => {
+                RunKind { transactions: Some(TransactionWorkload::Index), ..ordinary }
             }
             _ => ordinary,
         }

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::index;
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_raft::group::Group;
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use coracle_storage::state::ArcFilter;
 use tokio::time::Instant;
@@ -13,7 +15,7 @@ use tokio::time::Instant;
 use crate::cluster::SimCluster;
 
 /// Timeout for one digest, which reads the whole store.
-const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A digest of a replica's state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -74,18 +76,24 @@ async fn differences(cluster: &SimCluster) -> Vec<(bool, String)> {
 
 /// Hashes only keys in the group's arc: replicas drop out-of-range keys at different times.
 async fn digest(group: &Group, map: Arc<ShardMap>) -> Result<Digest, String> {
-    let compute = move |state: &coracle_raft::state_machine::ReadView| {
-        let descriptor = state.descriptor.clone();
-        let owns: ArcFilter = Arc::new(move |keyspace, key| {
-            let position = match map.keyspace_by_id(KeyspaceId(keyspace)) {
-                Some(keyspace) => map.position_of(keyspace, key).0,
-                None => 0,
-            };
-            descriptor.as_ref().is_some_and(|descriptor| descriptor.owns(keyspace, position))
-        });
-        let hash = state.reader.state_hash(Some(&owns), state.clock);
+    let compute = move |state: &ReadView| {
+        let hash = state.reader.state_hash(Some(&arc_filter(map, state)), state.clock);
         hash.map(|hash| Digest { position: state.position, clock: state.clock, hash })
     };
     let read = group.read_local(0, Instant::now() + DIGEST_TIMEOUT, compute).await;
     read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+/// Returns the filter for the keys in a view's arc, and for their entries in indexes.
+pub(super) fn arc_filter(map: Arc<ShardMap>, state: &ReadView) -> ArcFilter {
+    let descriptor = state.descriptor.clone();
+    Arc::new(move |keyspace, key| {
+        let of_entry = index::owner_of(keyspace).and_then(|id| Some((id, index::key_of(key)?)));
+        let (keyspace, key) = of_entry.unwrap_or((keyspace, key));
+        let position = match map.keyspace_by_id(KeyspaceId(keyspace)) {
+            Some(keyspace) => map.position_of(keyspace, key).0,
+            None => 0,
+        };
+        descriptor.as_ref().is_some_and(|descriptor| descriptor.owns(keyspace, position))
+    })
 }

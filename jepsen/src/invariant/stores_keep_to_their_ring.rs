@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_proto::index;
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_raft::state_machine::ReadView;
 use coracle_storage::Error;
@@ -40,7 +41,7 @@ fn keyspaces(state: &ReadView) -> Result<BTreeSet<u32>, Error> {
         (state.reader.view().seek(Kind::Data.range(), false)?, BTreeSet::new());
     while let Some(record) = cursor.entry()? {
         if let Some(Key::Data { keyspace, .. }) = Key::decode(record.0) {
-            ids.insert(keyspace);
+            ids.insert(index::owner_of(keyspace).unwrap_or(keyspace));
         }
         cursor.advance();
     }

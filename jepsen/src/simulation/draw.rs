@@ -70,6 +70,11 @@ pub(super) fn reads_on_followers(seed: u64) -> bool {
     !rng::of(seed, "follower reads").one_in(4)
 }
 
+/// Draws the keys in one step of an index's fill: so few that faults come between the steps.
+pub(super) fn index_step_keys(seed: u64) -> u64 {
+    one_of(seed, "index steps", [3, 8, 20])
+}
+
 pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
     let choices = if params.transactions.is_some() { [1; 4] } else { [2, 3, 4, 5] };
     params.clients.unwrap_or(one_of(seed, "clients", choices) as u32)

@@ -9,6 +9,8 @@ use coracle_client::topology::NodeState;
 use coracle_client::{Client, Error};
 use coracle_jepsen_check::history::{Action, EventKind, History, Response};
 use coracle_jepsen_check::rng;
+use coracle_jepsen_check::workload::Workload;
+use coracle_jepsen_check::workload::index::Indexes;
 use coracle_jepsen_check::workload::register::Worker;
 use coracle_raft::raft_status::{Member, RaftRole};
 use coracle_raft::types::Role;
@@ -19,7 +21,7 @@ use super::state::{Run, SAMPLE_INTERVAL};
 use super::{leaks, write_delays};
 use crate::cluster::SimCluster;
 use crate::cluster::net::Down;
-use crate::invariant::{arcs_tile, replicas_agree};
+use crate::invariant::{arcs_tile, indexes_are_filled, replicas_agree};
 
 /// Timeout for replicas to match the last setting: a few sequential snapshots, plus undoing late
 /// commands.
@@ -78,6 +80,9 @@ pub(super) async fn check(run: &mut Run) {
     {
         let problems = without_settings(&run.cluster, revision).join("; ");
         run.violations.push(format!("every replica has its keyspaces' settings: {problems}"));
+    }
+    if run.options.params.has_indexes() {
+        run.violations.extend(indexes_are_filled::check(&run.cluster, Indexes::NAME).await.err());
     }
     for side in &run.sides {
         let final_read = side.read_final(&run.cluster, RESPONSES_TIMEOUT).await;

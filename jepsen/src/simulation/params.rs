@@ -115,6 +115,8 @@ pub enum TransactionWorkload {
     Ticket,
     /// Bursts of batches that name a few counters in any order
     Busy,
+    /// Queries of indexes that are created and dropped, and numbered messages; never drawn
+    Index,
 }
 
 /// What a run with `--scaling` changes.
@@ -151,6 +153,11 @@ impl RunParams {
             lying_disks,
             mutant,
         }
+    }
+
+    /// Returns whether the run has the workload of indexes.
+    pub fn has_indexes(&self) -> bool {
+        self.transactions == Some(Some(TransactionWorkload::Index))
     }
 
     /// Returns the equivalent command-line arguments.

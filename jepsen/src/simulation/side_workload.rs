@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::history::calls::{CallEnd, Calls};
+use coracle_jepsen_check::situation::Situation;
 use coracle_jepsen_check::workload::{
-    Actor, Workload, append, bank, busy, cached, counter, expiry, feed, list, model, queue, range,
-    set, snapshot, subscription, ticket, transfer,
+    Actor, Workload, append, bank, busy, cached, counter, expiry, feed, index, list, model, queue,
+    range, set, snapshot, subscription, ticket, transfer,
 };
 use coracle_jepsen_check::{ring, rng};
 use coracle_proto::layout::DEFAULT_RING;
@@ -48,6 +49,8 @@ pub(super) struct SideWorkload {
     check: Box<dyn Fn() -> Vec<String>>,
     /// Returns the outcome and duration of each call so far.
     pub(super) ends: Box<dyn Fn() -> Vec<(CallEnd, Duration)>>,
+    /// Returns the situations that its history shows.
+    pub(super) situations: Box<dyn Fn() -> Vec<Situation>>,
 }
 
 /// Draws a seed's workloads, unless one is `named`.
@@ -84,13 +87,14 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
 
 /// Returns a workload of transactions. Unless one is `named`, they take turns.
 pub(super) fn of_transactions(seed: u64, named: Option<TransactionWorkload>) -> SideWorkload {
-    use TransactionWorkload::{Append, Busy, Ticket, Transfer};
+    use TransactionWorkload::{Append, Busy, Index, Ticket, Transfer};
     let drawn = [Append, Transfer, Busy, Append, Transfer, Busy, Ticket][(seed % 7) as usize];
     let mut side = match named.unwrap_or(drawn) {
         Append => of::<append::Append>(),
         Transfer => of::<transfer::Transfers>(),
         Ticket => of::<ticket::Tickets>(),
         Busy => SideWorkload { pause: busy::Busy::PAUSE, ..of::<busy::Busy>() },
+        Index => SideWorkload { pause: index::Indexes::PAUSE, ..of::<index::Indexes>() },
     };
     side.clients = client_names(side.name, TRANSACTION_CLIENTS);
     side
@@ -129,7 +133,7 @@ fn draw_basic(seed: u64) -> SideWorkload {
 
 fn of<W: Workload>() -> SideWorkload {
     let calls = Calls::since(Instant::now());
-    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls.clone());
+    let [for_work, for_read, for_check, for_situations] = [(); 4].map(|()| calls.clone());
     SideWorkload {
         name: W::NAME,
         clients: client_names(W::NAME, CLIENTS),
@@ -145,6 +149,7 @@ fn of<W: Workload>() -> SideWorkload {
             let violations = W::check(&for_check.all());
             violations.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
         }),
+        situations: Box::new(move || W::situations(&for_situations.all())),
         ends: Box::new(move || {
             let all = calls.all().into_iter();
             all.map(|it| (it.end, Duration::from_micros(it.ended_us - it.began_us))).collect()

@@ -100,6 +100,9 @@ impl Run {
         if options.params.mixed_timeouts && world.is_none() {
             cluster.mix_timeouts();
         }
+        for at in (0..cluster.len()).filter(|_| options.params.has_indexes()) {
+            cluster.set(at, "test.index_step_keys", draw::index_step_keys(seed).to_string());
+        }
         Run {
             seed,
             options: options.clone(),

@@ -56,6 +56,34 @@ fn busy_counters_are_exact_and_their_batches_share_rounds() {
     assert!(found.contains("a counter is the sum of the increments"), "{found}");
 }
 
+#[test]
+fn queries_equal_scans_and_appends_have_no_gaps_despite_faults() {
+    let passes = |seed| {
+        let output =
+            sim(&["--seed", seed, "--seconds", "8", "--nodes", "3", "--transactions=index"]);
+        assert!(output.status.success(), "{}", text(&output));
+        text(&output)
+    };
+    let both = passes("1") + &passes("2");
+    for situation in ["query-checked", "index-filled", "appends-followed"] {
+        assert!(both.contains(situation), "no seed has reached {situation}:\n{both}");
+    }
+}
+
+/// One mutant for each of the checks: of the answers, of the stores, and of the numbers.
+#[test]
+fn missing_entries_strays_and_skipped_numbers_are_found() {
+    for (mutant, rule) in [
+        ("skips-new-entries", "a query returns the scan at its version"),
+        ("keeps-old-entries", "has the stray entry"),
+        ("appends-skip-numbers", "the numbers of appends have no gaps"),
+    ] {
+        let small = ["--seed", "1", "--seconds", "3", "--nodes", "3", "--transactions=index"];
+        let text = text(&sim(&[&small[..], &["--without", BREAKING, "--mutant", mutant]].concat()));
+        assert!(text.contains(rule), "{mutant} does not violate {rule:?}:\n{text}");
+    }
+}
+
 /// Without faults that break something, clients see little or nothing of these mutants. The seed
 /// needs only transfers and duplicates in its mix.
 #[test]

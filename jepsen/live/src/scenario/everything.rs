@@ -72,5 +72,6 @@ async fn step(
     let failed = |why: String| format!("{name}: {why}");
     run(&mut *testbed).await.map_err(failed)?;
     refusals::check(testbed).await.map_err(failed)?;
+    steps::check_index(testbed).await.map_err(failed)?;
     testbed.wait_for_base().await.map_err(failed)
 }

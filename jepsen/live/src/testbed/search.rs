@@ -1,7 +1,8 @@
 //! Creates marked values, and finds them in files of any format.
 //!
-//! A value consists of pieces, each a mark followed by random bytes. Compression leaves such bytes
-//! as they are, and one piece identifies the value, so a file may also hold it in fragments.
+//! A value consists of pieces, each a mark followed by random characters. LZ4 leaves them as they
+//! are, and one piece identifies the value, so a file may also hold it in fragments. A value needs
+//! no escapes as a text in JSON, so an index can have it as a field.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -12,7 +13,7 @@ use bytes::Bytes;
 
 use crate::testbed::noise::noise;
 
-/// First byte of each piece.
+/// First byte of each piece. It begins a character of two bytes in UTF-8.
 const MARK: u8 = 0xC7;
 /// Size of a piece: too long to occur by chance.
 const PIECE_BYTES: usize = 16;
@@ -34,7 +35,13 @@ impl MarkedValues {
     /// Creates `count` values.
     pub(crate) fn new(count: usize, seed: u64) -> MarkedValues {
         let mut all = noise(seed, count * VALUE_BYTES).to_vec();
-        all.iter_mut().step_by(PIECE_BYTES).for_each(|byte| *byte = MARK);
+        for (at, byte) in all.iter_mut().enumerate() {
+            *byte = match at % PIECE_BYTES {
+                0 => MARK,
+                1 => 0x80 + *byte % 0x40,
+                _ => b'#' + *byte % (b'\\' - b'#'),
+            };
+        }
         let pieces = all.chunks(PIECE_BYTES).enumerate();
         let pieces = pieces.map(|(at, piece)| (piece.to_vec(), at * PIECE_BYTES / VALUE_BYTES));
         let values = all.chunks(VALUE_BYTES).map(Bytes::copy_from_slice).collect();

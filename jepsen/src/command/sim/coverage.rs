@@ -8,7 +8,7 @@ use crate::disaster::{Disaster, composed};
 use crate::nemesis::{COMMIT_FAILPOINTS, OF_RETRIED_BATCHES};
 use crate::simulation::{
     CIRCUMSTANCES, CLAIMS, EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, RARE_RING_EVENTS,
-    REGION_LOST, RING_EVENTS, RunParams, Scaling,
+    REGION_LOST, RING_EVENTS, Report, RunParams, Scaling,
 };
 use crate::sweep::Summary;
 
@@ -36,6 +36,18 @@ const OF_TRANSACTIONS: [Situation; 5] = [
     Situation::DiesInAMerge,
 ];
 
+/// The situations of the workload `index`, which no other reaches.
+const OF_INDEXES: [Situation; 4] = [
+    Situation::QueryChecked,
+    Situation::QueryRefused,
+    Situation::IndexFilled,
+    Situation::AppendsFollowed,
+];
+
+/// Minimum queries that the median seed of that workload checks in each second of its faults. It
+/// sends about ten, of which faults fail many, and some find no key.
+const QUERIES_PER_SECOND_MIN: u64 = 1;
+
 /// What a sweep must reach.
 #[derive(Default)]
 struct Required {
@@ -46,6 +58,7 @@ struct Required {
     triggered: Vec<Failpoint>,
     acknowledged: u64,
     successes: u64,
+    queries: u64,
 }
 
 impl Required {
@@ -84,9 +97,13 @@ impl Required {
         } else if is_large {
             let others = Failpoint::ALL.iter().filter(|it| !COMMIT_FAILPOINTS.contains(it));
             let situations = Situation::ALL.iter().filter(|it| !OF_RETRIED_BATCHES.contains(it));
-            all.situations = situations.copied().collect();
+            all.situations = situations.filter(|it| !OF_INDEXES.contains(it)).copied().collect();
             all.reached = others.copied().collect();
             all.acknowledged = ACKNOWLEDGED_MIN;
+        }
+        if params.has_indexes() {
+            all.situations.extend(OF_INDEXES);
+            all.queries = QUERIES_PER_SECOND_MIN * params.seconds;
         }
         all
     }
@@ -125,6 +142,7 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
     for (median, least, what) in [
         (summary.median(|it| it.acknowledged), required.acknowledged, "acknowledged writes"),
         (summary.median(|it| it.ok), required.successes, "successful calls"),
+        (summary.median(checked_queries), required.queries, "checked queries"),
     ] {
         if median < least {
             gaps.push(format!("the median seed has {median} {what}, fewer than {least}"));
@@ -133,10 +151,14 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
     gaps
 }
 
+fn checked_queries(report: &Report) -> u64 {
+    report.situations.get(Situation::QueryChecked.name()).copied().unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::Report;
+    use crate::simulation::TransactionWorkload;
 
     /// Returns the gaps of eight seeds with `ok` successes each, which have these counts in all.
     fn gaps_of(params: &RunParams, ok: u64, counts: &[(&str, u64)]) -> Vec<String> {
@@ -175,6 +197,14 @@ mod tests {
         assert_eq!(demands(&params, LARGE_STORY_SEEDS - 1), [false; 7]);
         assert_eq!(demands(&RunParams { regions: true, ..params }, LARGE_SEEDS), [false; 7]);
         assert_eq!(demands(&RunParams::seconds(1), LARGE_SEEDS), [false; 7]);
+    }
+
+    #[test]
+    fn indexes_need_checked_queries() {
+        let transactions = Some(Some(TransactionWorkload::Index));
+        let gaps = gaps_of(&RunParams { transactions, ..RunParams::seconds(20) }, 100, &[]);
+        assert!(gaps.contains(&"never reached: index-filled".to_owned()), "{gaps:?}");
+        assert_eq!(gaps.last().unwrap(), "the median seed has 0 checked queries, fewer than 20");
     }
 
     #[test]

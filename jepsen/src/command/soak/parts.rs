@@ -83,6 +83,7 @@ pub(super) const PARTS: &[Part] = &[
         "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3",
     ),
     simulated("sim-distant", "sim --transactions --slow=late-answers --seconds 8 --seeds 5"),
+    simulated("sim-indexes", "sim --transactions=index --seconds 10 --seeds 12"),
     simulated("agreement", "agreement"),
     simulated("scale", "scale --quick"),
     control(simulated("scale-unmarked", "scale --quick --mutant unmarked-entry")),

@@ -74,7 +74,7 @@ impl Story<'_> {
     async fn cross(&self, mut kv: Kv, rings: [Ring; 2]) -> Result<(), String> {
         let keys = rings.map(|ring| (ring.users(), Bytes::from(self.travelling_key(ring))));
         let items = keys.clone().map(|(keyspace, key)| {
-            let put = v1::PutOperation { value: key.clone(), ttl_ms: 0 };
+            let put = v1::PutOperation { value: key.clone(), ..Default::default() };
             let kind = Some(v1::operation::Kind::Put(put));
             let operation = v1::Operation { key, condition: None, kind };
             v1::CommitItem { keyspace, kind: Some(v1::commit_item::Kind::Operation(operation)) }

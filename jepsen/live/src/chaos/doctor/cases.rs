@@ -9,6 +9,7 @@ mod security;
 mod backups;
 mod standby;
 mod subscriptions;
+mod indexes;
 mod rings;
 
 use coracle_server_diagnosis::Problem;
@@ -55,6 +56,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Case<Steps>> {
         backups::CASES,
         standby::CASES,
         subscriptions::CASES,
+        indexes::CASES,
         rings::CASES,
     ];
     lists.into_iter().flatten()

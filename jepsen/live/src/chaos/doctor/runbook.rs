@@ -43,6 +43,7 @@ impl Placeholders {
             "BACKUP" => "main",
             "SUBSCRIPTION" => "mailer",
             "QUEUE" => "thumbnails",
+            "KEYSPACE" => "default",
             _ => word,
         });
         words.collect::<Vec<_>>().join(" ")

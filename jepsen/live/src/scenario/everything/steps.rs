@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_client::ErrorKind;
+use coracle_client::{Error, ErrorKind, KeyValue};
+use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use rand::RngExt;
 
@@ -22,10 +23,14 @@ const FULL_KEYS: usize = 2_048;
 const VALUE_BYTES: usize = 128;
 /// The certificate whose only grant is on [`ORDERS`].
 const TENANT: &str = "tenant";
-/// Deadline for a restarted node to allow the next restart.
+/// A workload's keyspace, whose keys have one part, and the index by that part.
+const INDEXED: &str = "set";
+const INDEX: &str = "by-key";
+/// Deadline for a restarted node to allow the next restart, and for a fill of the index.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Enforces grants, sets the quota, creates the subscriptions, and starts the load and the backup.
+/// Enforces grants, sets the quota, creates the subscriptions, starts the load, indexes some of it,
+/// and schedules the backup.
 pub(super) async fn switch_on(testbed: &mut Testbed<Extras>) -> Result<(), String> {
     for certificate in [APP, TENANT, "revoked"] {
         testbed.operator.run(&format!("cert client {certificate}")).await?;
@@ -41,6 +46,9 @@ pub(super) async fn switch_on(testbed: &mut Testbed<Extras>) -> Result<(), Strin
     testbed.grant(TENANT, ORDERS).await?;
     mailer::create(testbed).await?;
     load::start(testbed).await?;
+    let set = testbed.client("node")?.keyspace(INDEXED);
+    let created = set.create_index(INDEX, ["key[0]"]).timeout(READY_TIMEOUT).await;
+    created.map_err(|error| format!("create the index: {error}"))?;
     testbed.schedule_backup().await
 }
 
@@ -63,6 +71,23 @@ async fn exceed_quota(testbed: &mut Testbed<Extras>) -> Result<(), String> {
 async fn create_orders(testbed: &Testbed<Extras>) -> Result<(), String> {
     testbed.operator.run(&format!("keyspace create {ORDERS} --history 1h")).await?;
     testbed.grant(APP, ORDERS).await
+}
+
+/// Compares a query with a scan. After a promotion or a restore, the index must first fill again.
+pub(super) async fn check_index(testbed: &Testbed<Extras>) -> Result<(), String> {
+    let set = testbed.client(APP)?.keyspace(INDEXED);
+    let read = async || {
+        let snapshot = set.snapshot().await?;
+        let query = snapshot.index(INDEX).scan(());
+        let found: Vec<KeyValue> = query.stream().try_collect().await?;
+        let scanned: Vec<KeyValue> = snapshot.scan(..).stream().try_collect().await?;
+        Ok::<_, Error>((found, scanned))
+    };
+    let answered = async || read().await.map_err(|error| error.to_string());
+    let (found, scanned) = until("the index answers", READY_TIMEOUT, answered).await?;
+    let why =
+        format!("a query differs from a scan, with {} of {} keys", found.len(), scanned.len());
+    if found == scanned { Ok(()) } else { Err(why) }
 }
 
 /// Replaces a keyspace by one of the same name, which must inherit nothing.

@@ -1,5 +1,6 @@
 //! Checks that deleted, overwritten, expired and erased values leave all files of all nodes within
-//! `storage.forget_after` plus their keyspace's history, while the cluster is idle.
+//! `storage.forget_after` plus their keyspace's history, while the cluster is idle. An index has the
+//! start of each value in an entry, which must go too.
 //!
 //! Two controls show that the search works: it finds every value on every node before the removal,
 //! and the kept values afterwards.
@@ -19,6 +20,8 @@ use crate::testbed::Testbed;
 use crate::testbed::search::{Found, MarkedValues};
 
 const KEYSPACE: &str = "forgetting";
+/// The index of the values.
+const INDEX: &str = "by-secret";
 /// History retention of the keyspace.
 const HISTORY: Duration = Duration::from_secs(5);
 /// Life of the expiring values: enough for the first search.
@@ -60,6 +63,10 @@ fn key(number: usize) -> String {
     format!("{:?}/{number}", group(number))
 }
 
+fn document(values: &MarkedValues, number: usize) -> Bytes {
+    [&b"{\"secret\":\""[..], &values.get(number)[..], &b"\"}"[..]].concat().into()
+}
+
 /// Values that were written and, except for the kept ones, removed.
 pub(super) struct Removed {
     values: MarkedValues,
@@ -75,8 +82,9 @@ impl Removed {
         let new = NewKeyspace { history: Some(HISTORY), ..NewKeyspace::new(KEYSPACE) };
         client.admin().create_keyspace(new).await.map_err(failed)?;
         let kv = client.keyspace(KEYSPACE);
+        kv.create_index(INDEX, ["$.secret"]).timeout(WRITTEN_TIMEOUT).await.map_err(failed)?;
         let write = |number| {
-            let put = kv.put(key(number), values.get(number));
+            let put = kv.put(key(number), document(&values, number));
             if group(number) == Group::Expired { put.ttl(TTL) } else { put }.into_future()
         };
         try_join_all((0..VALUES).map(write)).await.map_err(failed)?;
@@ -136,11 +144,19 @@ impl Removed {
     }
 
     async fn read_back(&self, testbed: &Testbed<Extras>) -> Result<(), String> {
-        let read = testbed.cluster.client().keyspace(KEYSPACE).multi_get((0..VALUES).map(key));
+        let kv = testbed.cluster.client().keyspace(KEYSPACE);
+        let listed = kv.index(INDEX).list((), VALUES, None).await;
+        let indexed = listed.map_err(|error| format!("query {INDEX}: {error}"))?.entries.len();
+        if indexed != GROUP_VALUES {
+            return Err(format!(
+                "{INDEX} has {indexed} keys, expected the {GROUP_VALUES} kept ones"
+            ));
+        }
+        let read = kv.multi_get((0..VALUES).map(key));
         let entries = read.await.map_err(|error| format!("read the kept values: {error}"))?;
         for (number, entry) in entries.into_iter().enumerate() {
             let expected = match group(number) {
-                Group::Kept => Some(self.values.get(number)),
+                Group::Kept => Some(document(&self.values, number)),
                 Group::Overwritten => Some(REPLACEMENT),
                 Group::Deleted | Group::Expired | Group::Erased => None,
             };

@@ -14,7 +14,7 @@ use crate::chaos::doctor::writes::fill;
 use crate::machines::disk::{files, flip};
 
 /// Free space below the 64 MiB reserve, at which replicas still follow.
-const LOW_BYTES: u64 = 48 << 20;
+pub(super) const LOW_BYTES: u64 = 48 << 20;
 /// Free space that is above twice the reserve, but leaves a disk more than half full.
 const SCARCE_BYTES: u64 = 140 << 20;
 /// Data that takes more than a tenth of a disk, so that another node would help.
