@@ -292,6 +292,7 @@ mod tests {
         let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(parses("bench versus a b --shards 64 --callers 1 --rate 9 --unary --set k=v"));
         assert!(parses("bench versus a b --load gets,transfers --shards 3,16 --etcd --rounds 3"));
+        assert!(parses("bench versus a --load chat-puts,indexed-puts,queries --keys 500000"));
         assert!(parses("bench versus --preset transfers,queue --docs docs --program a"));
         assert!(!parses("bench versus a --preset cpu") && !parses("bench versus a --docs docs"));
         assert!(!parses("bench versus --preset cpu --shards 3"));

@@ -5,6 +5,7 @@ mod variant;
 mod callers;
 mod transfers;
 mod votes;
+mod chat;
 mod queues;
 mod work;
 mod comparison;
@@ -22,8 +23,9 @@ use crate::peer::postgres::Postgres;
 use crate::peer::redis::Redis;
 use crate::report;
 use crate::results::Results;
-use crate::rounds::{CALLERS, ROUNDS, RoundsOptions, SHARDS};
+use crate::rounds::{CALLERS, KEYS, ROUNDS, RoundsOptions, SHARDS};
 use crate::workload::Mix;
+use chat::{Action, Chat};
 use comparison::{CLIENT, Column, Comparison, Layout, P50, P99, PER_ENTRY, RATE, SERVERS};
 use presets::{Plan, Preset};
 pub use queues::BacklogOptions;
@@ -60,7 +62,7 @@ struct ProgramsOptions {
     /// Also run three nodes of etcd, under each load that it supports
     #[arg(long)]
     etcd: bool,
-    /// Callers, each with one operation in flight [default: 256, short scans: 8, queues: 32]
+    /// Callers, each with one call in flight [default: 256, short scans: 8, queues and chat: 32]
     #[arg(long, alias = "clients", value_name = "N")]
     callers: Option<usize>,
     /// Puts, gets or short scans per second; 0 for a closed loop
@@ -69,6 +71,10 @@ struct ProgramsOptions {
     /// Send puts and gets as plain unary calls on 64 connections, instead of in pipelines
     #[arg(long)]
     unary: bool,
+    /// Keys to preload for puts, gets, scans and the loads of the chat
+    #[arg(long, default_value_t = KEYS, value_name = "K")]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
+    keys: u64,
     /// Records of an import or a restore
     #[arg(long, default_value_t = RECORDS, value_name = "N")]
     #[arg(value_parser = value_parser!(u64).range(1..))]
@@ -87,9 +93,9 @@ struct ProgramsOptions {
 /// A load on which programs can be compared.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Load {
-    /// Puts among 50,000 keys
+    /// Puts among the preloaded keys
     Puts,
-    /// Linearizable gets of these keys, which stay in memory
+    /// Linearizable gets of these keys
     Gets,
     /// One caller's scans of all these keys; each key counts as an operation
     Scans,
@@ -99,6 +105,16 @@ enum Load {
     Transfers,
     /// Votes of the example application, in 100 polls of skewed popularity
     Votes,
+    /// Puts of a chat's JSON documents, without an index
+    ChatPuts,
+    /// The same with an index, whose entry each put moves
+    IndexedPuts,
+    /// Numbered messages in 32 channels, with that index
+    Appends,
+    /// Lists of 20 documents of one entity
+    Lists,
+    /// Queries of that index for 20 documents on all shards
+    Queries,
     /// Pushes of single tasks to one queue
     Pushes,
     /// Workers that take and finish a backlog of 20,000 tasks, one at a time
@@ -231,12 +247,14 @@ impl ProgramsOptions {
 
     fn work(&self, load: Load) -> Work {
         let (callers, rate) = (self.callers.unwrap_or(CALLERS), self.rate);
-        let calls = |reads| Calls { callers, rate, is_unary: self.unary, ..Calls::reads(reads) };
+        let (keys, is_unary) = (self.keys, self.unary);
+        let calls = |reads| Calls { callers, rate, is_unary, keys, ..Calls::reads(reads) };
+        let chat = |action| Chat { action, keys, callers: self.callers.unwrap_or(chat::CALLERS) };
         let count = self.callers.unwrap_or(WORKERS);
         match load {
             Load::Puts => Work::Calls(calls(0)),
             Load::Gets => Work::Calls(calls(100)),
-            Load::Scans => Work::Scans(Calls::reads(100)),
+            Load::Scans => Work::Scans(Calls { keys, ..Calls::reads(100) }),
             Load::ShortScans => Work::Calls(Calls {
                 mix: Mix([0, 0, 0, 100, 0, 0]),
                 callers: self.callers.unwrap_or(CALLERS_SCANNING),
@@ -245,6 +263,11 @@ impl ProgramsOptions {
             }),
             Load::Transfers => Work::Transfers { accounts: ACCOUNTS, callers },
             Load::Votes => Work::Votes { polls: votes::POLLS, callers },
+            Load::ChatPuts => Work::Chat(chat(Action::Put)),
+            Load::IndexedPuts => Work::Chat(chat(Action::IndexedPut)),
+            Load::Appends => Work::Chat(chat(Action::Append)),
+            Load::Lists => Work::Chat(chat(Action::List)),
+            Load::Queries => Work::Chat(chat(Action::Query)),
             Load::Pushes => Work::Pushes(count),
             Load::Tasks => Work::Tasks(Workers { count, take_max: 1 }),
             Load::Import => Work::Import(self.records),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
+use super::chat::{self, Action, Chat};
 use super::comparison::Column::{Median, RatioOfMedians};
 use super::comparison::Layout::{self, SideBySide, Stacked};
 use super::comparison::{Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
@@ -12,7 +13,7 @@ use super::variant::{CORACLE, Variant};
 use super::votes::POLLS;
 use super::work::{ACCOUNTS, BATCH, CALLERS_SCANNING, Calls, RECORDS, Work};
 use crate::cluster::ClusterOptions;
-use crate::rounds::{CALLERS, MANY_KEYS, SHARDS};
+use crate::rounds::{CALLERS, KEYS, MANY_KEYS, SHARDS};
 use crate::workload::{Mix, ycsb};
 
 /// Accounts of the contended transfers.
@@ -41,6 +42,8 @@ pub(super) enum Preset {
     Cold,
     /// The example application's votes, in skewed polls and in one poll
     Poll,
+    /// Puts, appends and queries with an index, beside puts and lists without one
+    Indexes,
     /// A queue's pushes, its workers on a backlog, and idle workers
     Queue,
     /// A subscription's member on a backlog of changes
@@ -64,6 +67,7 @@ impl Preset {
             Preset::Postgres => postgres(nodes),
             Preset::Cold => cold(nodes),
             Preset::Poll => poll(nodes),
+            Preset::Indexes => indexes(nodes),
             Preset::Queue => queue(nodes),
             Preset::Subscription => subscription(nodes),
             Preset::Import => import(nodes),
@@ -201,6 +205,21 @@ fn poll(nodes: &ClusterOptions) -> Plan {
         Comparison::new(name, Work::Votes { polls, callers }, variants)
     });
     (comparisons.into(), SideBySide([RATE, P99].map(Median).into()))
+}
+
+fn indexes(nodes: &ClusterOptions) -> Plan {
+    let loads = [
+        ("puts", Action::Put),
+        ("puts with an index", Action::IndexedPut),
+        ("appends with an index", Action::Append),
+        ("lists of 20 keys", Action::List),
+        ("queries of 20 keys", Action::Query),
+    ];
+    let comparisons = loads.map(|(name, action)| {
+        let work = Work::Chat(Chat { action, keys: KEYS, callers: chat::CALLERS });
+        Comparison::new(name, work, vec![shards(nodes, SHARDS)])
+    });
+    (comparisons.into(), Stacked([RATE, P50, P99, SERVERS].map(Median).into()))
 }
 
 fn queue(nodes: &ClusterOptions) -> Plan {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use super::chat::Chat;
 use super::queues::{self, CHANGES, TASKS, Workers};
 use super::transfers;
 use super::variant::{Running, Servers, Variant};
@@ -58,6 +59,8 @@ pub(super) enum Work {
     Transfers { accounts: usize, callers: usize },
     /// Votes of the example application, in polls of Zipfian popularity.
     Votes { polls: u64, callers: usize },
+    /// Calls of a chat, some of which use an index.
+    Chat(Chat),
     /// Pushes of single tasks to one queue, by so many callers.
     Pushes(usize),
     /// Workers that finish a backlog of tasks, however long it takes.
@@ -225,6 +228,11 @@ impl Target {
             }
             Work::Transfers { accounts, .. } => transfers::open(&links[0], accounts).await?,
             Work::Votes { polls, .. } => votes = Some(Votes::open(&links[0], polls).await?),
+            Work::Chat(chat) => {
+                let cluster = running.cluster()?;
+                chat.open(cluster.client()).await.map_err(Failure::of("write the documents"))?;
+                site.settle(cluster).await;
+            }
             Work::Pushes(_) => queues::fill(&links[0], 0).await?,
             Work::Tasks(_) => queues::fill(&links[0], TASKS).await?,
             Work::Handovers(workers) => {
@@ -284,6 +292,7 @@ impl Target {
                 let votes = self.votes.as_ref().expect("`start` has opened the polls");
                 (votes.run(links, callers, window, &mut all).await?, window)
             }
+            Work::Chat(chat) => (chat.run(clients, window, &mut all).await?, window),
             Work::Pushes(count) => (queues::push(links, count, window, &mut all).await?, window),
             Work::Tasks(workers) => {
                 workers.drain(links, TASKS, &mut all).await?;
