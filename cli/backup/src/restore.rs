@@ -10,7 +10,8 @@
 //!   written once. This serves restores in place and dry runs.
 //!
 //! For `--exact` and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry
-//! over what refers to keyspaces by their ids, and `predecessor` retires the cluster that is replaced.
+//! over what refers to keyspaces by their ids, and `indexes` declares the backup's indexes.
+//! `predecessor` retires the cluster that is replaced.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
 //! - A closed keyspace opens only after every load is complete.
@@ -21,6 +22,7 @@ mod position;
 mod ring;
 mod plan;
 mod subscriptions;
+mod indexes;
 mod files;
 mod key_index;
 mod writer;

@@ -58,6 +58,9 @@ struct KeyspaceView {
     history_ms: u64,
     records: u64,
     bytes: u64,
+    /// The names. A base has only their definitions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    indexes: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -85,6 +88,7 @@ const KEYSPACES: &[Column<KeyspaceView>] = &[
     Column::number("HISTORY", |keyspace| exact_duration(keyspace.history_ms)),
     Column::number("RECORDS", |keyspace| count(keyspace.records)),
     Column::number("DATA", |keyspace| bytes(keyspace.bytes)),
+    Column::text("INDEXES", |it: &KeyspaceView| it.indexes.join(",")).optional(),
 ];
 
 const GRANTS: &[Column<GrantView>] = &[
@@ -233,6 +237,7 @@ fn keyspace_view(manifest: &Manifest, keyspace: &v1::Keyspace) -> KeyspaceView {
         history_ms: keyspace.history_ms,
         records: totals.clone().map(|total| total.records).fold(0, u64::saturating_add),
         bytes: totals.map(|total| total.bytes).fold(0, u64::saturating_add),
+        indexes: keyspace.indexes.iter().map(|index| index.name.clone()).collect(),
     }
 }
 

@@ -28,6 +28,7 @@ use crate::loads::Loader;
 use super::control::{Control, Recorded};
 use super::copy::{Pass, copy};
 use super::fill::{Versions, fill};
+use super::indexes::{self, Indexes};
 use super::plan::{Mode, Plan};
 use super::policy::{self, Destination};
 use super::position::{LoadPosition, RestorePosition};
@@ -222,13 +223,7 @@ impl<'a, C: Control> Run<'a, C> {
                 self.replace_fence().await?;
             }
         }
-        if let Some(predecessor) = earlier.predecessor {
-            tokio::select! {
-                biased;
-                retired = predecessor.retire(&cluster_id, self.output) => retired?,
-                stop = self.keep_reporting() => return Err(stop),
-            }
-        }
+        let indexes = self.prepare_opening(earlier.predecessor, &cluster_id).await?;
         self.report(RestoreStep::Finish, "").await?;
         self.switch_logs_off().await;
         let subscriptions = self.restored_subscriptions().await;
@@ -243,6 +238,7 @@ impl<'a, C: Control> Run<'a, C> {
             keyspaces_deleted: self.plan.deleted().into_iter().map(|(name, _)| name).collect(),
             keyspaces_skipped: self.plan.skipped(),
             subscriptions,
+            indexes,
             ring: self.plan.ring.name.clone(),
             counts: self.position.borrow().counts,
             deletions_replayed: self.position.borrow().loads.map_or(0, |loads| loads.deletions),
@@ -254,6 +250,26 @@ impl<'a, C: Control> Run<'a, C> {
             samples: summary::samples(writer.samples()),
             seconds: started.elapsed().as_secs_f64(),
         }))
+    }
+
+    /// Declares the indexes, so that no query finds one missing, and retires the predecessor.
+    async fn prepare_opening(
+        &self,
+        predecessor: Option<Predecessor>,
+        cluster_id: &str,
+    ) -> Result<Indexes, Stop> {
+        let steps = async {
+            let indexes = indexes::restore(self.client, &self.plan).await?;
+            if let Some(predecessor) = predecessor {
+                predecessor.retire(cluster_id, self.output).await?;
+            }
+            Ok(indexes)
+        };
+        tokio::select! {
+            biased;
+            result = steps => result,
+            stop = self.keep_reporting() => Err(stop),
+        }
     }
 
     /// Switches off the change logs that were off in the backup. Nodes check that against the

@@ -12,6 +12,7 @@ use coracle_proto::layout::DEFAULT_RING;
 use serde::Serialize;
 
 use super::decide::Fate;
+use super::indexes::Indexes;
 use super::plan::Mode;
 use super::position::Counts;
 use super::stop::Stop;
@@ -41,6 +42,8 @@ pub(super) struct Summary {
     /// The subscriptions whose unacknowledged changes are lost.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) subscriptions: Vec<String>,
+    #[serde(flatten)]
+    pub(super) indexes: Indexes,
     /// The ring that was filled.
     #[serde(skip)]
     pub(super) ring: String,
@@ -170,6 +173,7 @@ impl Summary {
             notes.push(format!("the backup has {grants} that only --with-grants restores"));
         }
         notes.extend(self.consequences());
+        notes.extend(self.indexes.notes(self.dry_run));
         notes
     }
 

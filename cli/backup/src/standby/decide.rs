@@ -248,6 +248,15 @@ pub(super) fn mirror_step(
     v1::MirrorStep { keyspaces, without }
 }
 
+/// Names the indexes of these keyspaces as `KEYSPACE/INDEX`.
+pub(super) fn index_names(keyspaces: &[v1::Keyspace]) -> Vec<String> {
+    let mut names = Vec::new();
+    for keyspace in keyspaces {
+        names.extend(keyspace.indexes.iter().map(|it| format!("{}/{}", keyspace.name, it.name)));
+    }
+    names
+}
+
 /// Returns whether a step deletes one of the standby's keyspaces.
 pub(super) fn deletes_keyspace(step: &v1::MirrorStep, standby: &v1::StandbyState) -> bool {
     let stays = |own: &v1::Keyspace| {

@@ -49,6 +49,9 @@ pub(super) struct Plan {
     bucket_gone: Option<String>,
     /// The keyspaces whose keys a promotion loses.
     without: Vec<String>,
+    /// The indexes that a promotion fills again, as `KEYSPACE/INDEX`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    indexes: Vec<String>,
     /// The version that the import reaches, and its state, which is empty if it is damaged.
     #[serde(skip)]
     pub(super) end: (u64, State),
@@ -160,6 +163,7 @@ impl Plan {
             reaches: end.0.to_string(),
             reaches_at: time_of(end.0),
             without: decide::lossy(&end.1),
+            indexes: decide::index_names(&end.1.keyspaces),
             end,
             last_base: position.base,
             ..Plan::default()
@@ -204,6 +208,10 @@ impl Plan {
         }
         if !self.without.is_empty() {
             lines.push(format!("lacks       all keys of {}", self.without.join(", ")));
+        }
+        if !self.indexes.is_empty() && *action != "follow" {
+            let names = self.indexes.join(", ");
+            lines.push(format!("indexes     refuse queries until they are filled again: {names}"));
         }
         let base_at = time_of(self.last_base);
         match &self.subscriptions_with_gap {

@@ -312,7 +312,29 @@ impl Promotion<'_> {
         if !is_marked {
             self.note(&format!("warning: {NO_MARKER}"));
         }
+        self.note_indexes(&state.keyspaces);
         Ok(())
+    }
+
+    /// Says what has become of the indexes of the primary's `keyspaces`.
+    fn note_indexes(&self, keyspaces: &[v1::Keyspace]) {
+        let own = decide::index_names(&self.follower.standby.keyspaces);
+        let mut missing = decide::index_names(keyspaces);
+        missing.retain(|name| !own.contains(name));
+        if !own.is_empty() {
+            self.note(&format!(
+                "the keys are served, but these indexes refuse queries until they are filled \
+                 again: {}. To follow them: coracle index ls -k KEYSPACE",
+                own.join(", ")
+            ));
+        }
+        if !missing.is_empty() {
+            self.note(&format!(
+                "warning: this cluster is too old for the indexes {}: upgrade it, run coracle \
+                 upgrade finalize, and create them again",
+                missing.join(", ")
+            ));
+        }
     }
 
     /// Puts the marker. Returns false if it cannot, and the operator has accepted that.

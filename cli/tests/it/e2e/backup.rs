@@ -5,6 +5,7 @@ mod records;
 mod site;
 mod at_rest;
 mod buckets;
+mod indexes;
 mod moments;
 mod recovery;
 mod restores;

@@ -303,3 +303,39 @@ async fn grants_follow_their_keyspace_and_are_added_only_on_request() {
     fixture.restore("--all --with-grants").await.unwrap();
     assert_eq!(fixture.grants.take(), [admin("*"), admin("users")]);
 }
+
+#[tokio::test]
+async fn indexes_return_unless_the_keyspace_has_another_of_that_name() {
+    let fixture = Fixture::new().await;
+    let indexes = [(2, "by-age"), (3, "by-name")].map(|(id, name)| v1::Index {
+        id,
+        name: name.to_owned(),
+        fields: vec!["$.a".to_owned()],
+        ..Default::default()
+    });
+    let keyspaces = vec![v1::Keyspace { indexes: indexes.to_vec(), ..keyspace(9, "then") }];
+    fixture.add_base_with(
+        1,
+        vec![record(9, "k", "{}")],
+        Manifest { keyspaces, ..Manifest::default() },
+    );
+    let then = fixture.client.keyspace("then");
+    then.create_index("by-name", ["$.b"]).await.unwrap();
+    let fields = async || {
+        let listed = then.indexes().await.unwrap();
+        listed.into_iter().flat_map(|it| it.fields).collect::<Vec<_>>()
+    };
+    let planned = fixture.restore("-k then --dry-run").await.unwrap().notes();
+    assert!(planned[0].ends_with("afterwards: then/by-age, then/by-name"), "{planned:?}");
+    assert_eq!(fields().await, ["$.b"]);
+
+    let notes = fixture.restore("-k then").await.unwrap().notes();
+    assert!(notes[0].contains("index then/by-name, on $.a, is not restored"), "{notes:?}");
+    assert!(notes[1].contains("filled again: then/by-age, then/by-name."), "{notes:?}");
+    assert_eq!(fields().await, ["$.b", "$.a"]);
+
+    then.drop_index("by-age").await.unwrap();
+    let notes = fixture.restore("-k then --in-place").await.unwrap().notes();
+    assert!(notes.len() == 1 && notes[0].contains("then/by-age"), "{notes:?}");
+    assert_eq!(fields().await, ["$.b"]);
+}

@@ -373,7 +373,7 @@ fn assert_fails(output: Output, code: i32, part: &str) -> String {
 }
 
 /// Starts the standby's node. A second testbed would wait for the lock that the first one holds.
-fn empty_node(site: &Site, settings: &[&str]) -> LocalCluster {
+pub(super) fn empty_node(site: &Site, settings: &[&str]) -> LocalCluster {
     let allow = format!("backup.allow={}", site.bucket);
     let mut standby =
         LocalCluster::prepare(&plan(1, None, &[&[allow.as_str()], settings].concat())).unwrap();
@@ -382,7 +382,7 @@ fn empty_node(site: &Site, settings: &[&str]) -> LocalCluster {
 }
 
 /// Makes a standby of the node at `west`, lets it catch up, and returns its id.
-async fn make_standby(site: &Site, west: &str) -> String {
+pub(super) async fn make_standby(site: &Site, west: &str) -> String {
     let url = &site.source;
     let init = format!("init --nodes 1 --voters 1 --shards 2 --standby-of {url} --timeout 50s");
     let made = succeeded("init", run_on(site, west, &format!("{init} -o json")).await);
@@ -390,7 +390,7 @@ async fn make_standby(site: &Site, west: &str) -> String {
     serde_json::from_str::<Value>(&made).unwrap()["clusterId"].as_str().unwrap().to_owned()
 }
 
-async fn run_on(site: &Site, endpoints: &str, command: &str) -> Output {
+pub(super) async fn run_on(site: &Site, endpoints: &str, command: &str) -> Output {
     let line = format!("{command} --endpoints {endpoints}");
     run(site.dir.path(), &line.split(' ').collect::<Vec<_>>(), b"").await
 }
@@ -432,7 +432,7 @@ async fn abort_a_switchover(site: &Site, west: &str, successor: &str) {
 }
 
 /// Waits for the first delta that reaches `version`, and returns its last version and its file.
-async fn delta_reaching(site: &Site, version: u64) -> (u64, PathBuf) {
+pub(super) async fn delta_reaching(site: &Site, version: u64) -> (u64, PathBuf) {
     let appearing = async {
         loop {
             let found = deltas(Path::new(&site.url)).into_iter().filter(|it| it.0 >= version).min();
