@@ -274,7 +274,21 @@ function contents() {
       unreportedNodes: [],
     },
     KeyspaceList: {
-      items: ["default", "queues"].map((name, id) => ({ id, name, entity: "", historyMs: 0 })),
+      items: ["default", "queues"].map((name, id) => ({
+        id, name, entity: "", historyMs: 0, indexes: id ? undefined : ["by-total", "members"],
+      })),
+    },
+    IndexList: {
+      items: [
+        {
+          name: "by-total", fields: ["$.total"], match: null, filled: true, shards: 8,
+          shardsFilled: 8, keysRead: 0,
+        },
+        {
+          name: "members", fields: ["key[2]", "$.since"], match: "*/member/*", filled: false,
+          shards: 8, shardsFilled: 3, keysRead: 412_000,
+        },
+      ],
     },
     EntryList: {
       items: many(100, (it) => ({ key: { utf8: `order/${1000 + it}` }, version: "1" })),

@@ -272,6 +272,19 @@ test("the keys follow the field, outlast a reload, and turn page by page", async
   await shows(page, ".keys", /Page 2/);
 });
 
+test("a keyspace shows its indexes as text, and which one is filling or stuck", async (context) => {
+  const server = await serve(SMALL);
+  server.documents.IndexList.items[0].fields = ["$.<b>total</b>"];
+  const page = await tab(context, server);
+  await visit(page, "keys");
+  const table = "table[aria-label=Indexes]";
+  await shows(page, table, /by-total \$\.<b>total<\/b> all Filled .* Filling 3 of 8 shards/);
+  const evidence = "index members of keyspace default refuses queries";
+  const stuck = { ...STARVED, problem: "index_stuck", subject: "", evidence };
+  server.documents.Diagnosis.findings = [stuck];
+  await shows(page, table, /Filled .* Index stuck/);
+});
+
 test("the commands in findings and in a backup's warnings are code", async (context) => {
   const server = await serve(SMALL);
   const advice =

@@ -24,6 +24,8 @@ use coracle_cli_base::survey::is_refusal;
 use coracle_cli_commands::demo::remote::Remote;
 use coracle_cli_commands::demo::screen::Command;
 use coracle_cli_commands::dispatch;
+use coracle_client::IndexInfo;
+use coracle_proto::limits::check_keyspace_name;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -189,6 +191,7 @@ impl Api {
             ("LagList", "", None) => {
                 Ok(Reply::document("LagList", &json!({"items": self.collector.lags()})))
             }
+            ("IndexList", _, None) => self.indexes(query).await,
             ("NodeStatus", _, None) => self.node_status(query),
             ("History", "span=hour" | "span=day", None) => self.history(query == "span=day").await,
             _ => Err(Failure::new(Exit::NotFound, format!("there is no read {route}?{query}"))),
@@ -227,6 +230,28 @@ impl Api {
         let view = DiagnosisView::of(&diagnosis, &self.global);
         let misses_region = diagnosis.findings.iter().any(|it| it.problem == "region_down");
         (diagnosis.shards > 0 && !misses_region).then(|| Reply::document("Diagnosis", &view))
+    }
+
+    /// Lists a keyspace's indexes. `coracle index ls` also counts the keys that each leaves out,
+    /// which is too costly to poll.
+    async fn indexes(&self, query: &str) -> Result<Reply, Failure> {
+        let keyspace = query.strip_prefix("keyspace=").unwrap_or(query);
+        check_keyspace_name(keyspace).map_err(|error| Failure::usage(error.to_string()))?;
+        let listed = self.collector.pinned.client.admin().indexes(keyspace).await;
+        let listed = listed.map_err(|error| Failure::call("list the indexes", &error))?;
+        let view = |index: IndexInfo| {
+            json!({
+                "name": index.name,
+                "fields": index.fields,
+                "match": index.matching,
+                "filled": index.filled,
+                "shards": index.shards,
+                "shardsFilled": index.shards_filled,
+                "keysRead": index.keys_read,
+            })
+        };
+        let items: Vec<_> = listed.into_iter().map(view).collect();
+        Ok(Reply::document("IndexList", &json!({"items": items})))
     }
 
     fn node_status(&self, query: &str) -> Result<Reply, Failure> {

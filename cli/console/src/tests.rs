@@ -130,6 +130,11 @@ async fn routes_serve_the_documents_of_the_commands() {
         assert_eq!(entry["value"], json!({"utf8": "<b>"}), "{entry}");
         let (_, list) = read(&console, "EntryList?keyspace=default&prefix=ff").await;
         assert_eq!(list["items"][0]["key"], json!({"base64": "/zw="}), "{list}");
+        client.create_index("by-tag", ["$.<b>"]).await.unwrap();
+        let (_, list) = read(&console, "IndexList?keyspace=default").await;
+        let index = &list["items"][0];
+        assert_eq!((&index["fields"], &index["filled"]), (&json!(["$.<b>"]), &json!(true)));
+        assert_eq!(read(&console, "IndexList?keyspace=a&b").await.0, 400);
         for route in
             ["Console", "NodeList", "ShardList", "LagList", "TopNodeList", "History?span=hour"]
         {

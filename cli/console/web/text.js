@@ -12,8 +12,8 @@ const INDENT_MAX = 16;
 
 /** The commands that have subcommands. */
 const GROUPS =
-  "access|backup|cert|config|context|keyspace|limit|node|operation|queue|rebalance|region|" +
-  "replica|ring|scale|shard|standby|subscription|upgrade";
+  "access|backup|cert|config|context|index|keyspace|limit|node|operation|queue|rebalance|" +
+  "region|replica|ring|scale|shard|standby|subscription|upgrade";
 /** The commands that findings give with the name of a queue or subscription. */
 const NAMED = String.raw`(?:queue|subscription) (?:dead|redeliver|retry|seek) [\w.-]*\w`;
 const NAME = String.raw`coracle (?:${NAMED}|(?:${GROUPS}) [a-z-]+|top (?:keys|conflicts)|[a-z]+)`;

@@ -89,6 +89,7 @@ export interface Reads {
   QueueList: List<{ name: string; due: number; later: number; dead: number }>;
   DeadTaskList: List<Task>;
   KeyspaceList: List<Keyspace>;
+  IndexList: List<Index>;
   /** Up to 101 keys, without values. The last of those starts the next page. */
   EntryList: List<Entry>;
   /** The whole value, which the page must shorten. */
@@ -108,6 +109,7 @@ export interface Queries {
   QueueList: { keyspace?: string };
   DeadLetterList: { keyspace?: string; name: string };
   DeadTaskList: { keyspace?: string; name: string };
+  IndexList: { keyspace: string };
   EntryList: { keyspace?: string; prefix?: Hex; start?: Hex };
   Entry: { keyspace?: string; key: Hex };
   watch: { keyspace?: string; prefix?: Hex; after?: Version };
@@ -709,6 +711,18 @@ export interface Keyspace {
   historyMs: number;
   state?: "open" | "closed";
   changeLog?: string;
+  /** The names, if it has any. */
+  indexes?: string[];
+}
+
+export interface Index {
+  name: string;
+  fields: string[];
+  match: string | null;
+  filled: boolean;
+  shards: number;
+  shardsFilled: number;
+  keysRead: number;
 }
 
 export interface Entry {

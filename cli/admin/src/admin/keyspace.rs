@@ -30,6 +30,9 @@ struct KeyspaceView {
     /// `on` or `off`, for the commands that read or set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     change_log: Option<&'static str>,
+    /// The names, for the commands that read its state.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    indexes: Vec<String>,
 }
 
 const COLUMNS: &[Column<KeyspaceView>] = &[
@@ -39,6 +42,7 @@ const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::number("HISTORY", |keyspace| exact_duration(keyspace.history_ms)),
     Column::text("STATE", |keyspace| keyspace.state.unwrap_or("-").to_owned()),
     Column::text("CHANGE-LOG", |keyspace| keyspace.change_log.unwrap_or("-").to_owned()),
+    Column::text("INDEXES", |it: &KeyspaceView| it.indexes.join(",")).optional(),
     Column::number("ID", |keyspace: &KeyspaceView| keyspace.id.to_string()).wide(),
 ];
 
@@ -256,7 +260,7 @@ fn create_failure(what: String, error: &Error) -> Failure {
 fn state_view(keyspace: KeyspaceState) -> KeyspaceView {
     let state = Some(if keyspace.is_closed() { "closed" } else { "open" });
     let change_log = Some(if keyspace.change_log { "on" } else { "off" });
-    KeyspaceView { state, change_log, ..view(keyspace.info) }
+    KeyspaceView { state, change_log, indexes: keyspace.indexes, ..view(keyspace.info) }
 }
 
 fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
@@ -267,6 +271,7 @@ fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
         ring: None,
         state: None,
         change_log: None,
+        indexes: Vec::new(),
         history_ms: keyspace.history.as_millis() as u64,
     }
 }

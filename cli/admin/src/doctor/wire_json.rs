@@ -34,6 +34,7 @@ fn keyspace(keyspace: &v1::Keyspace) -> Value {
         "name": keyspace.name,
         "historyMs": keyspace.history_ms,
         "closed": keyspace.fence != 0,
+        "indexes": each(&keyspace.indexes, |it| json!({"id": it.id, "name": it.name})),
     })
 }
 
@@ -154,6 +155,18 @@ fn group(group: &v1::GroupStatus) -> Value {
         "merging": group.merging,
         "frozenFor": group.frozen_for,
         "members": each(&group.members, member),
+        "indexes": each(&group.indexes, index_fill),
+    })
+}
+
+fn index_fill(fill: &v1::IndexFill) -> Value {
+    json!({
+        "keyspace": fill.keyspace,
+        "index": fill.index,
+        "filled": fill.filled,
+        "keysRead": fill.keys_read,
+        "stalledMs": fill.stalled_ms,
+        "waitsFor": fill.waits_for,
     })
 }
 

@@ -1,4 +1,4 @@
-// Lists the keys of a keyspace, shows one with its value, and watches changes.
+// Lists the keys and indexes of a keyspace, shows a key with its value, and watches changes.
 
 import { CallError, watch } from "../api.js";
 import { ago, bytes, count, date } from "../format.js";
@@ -20,6 +20,7 @@ import { on, read, redraw, refresh, state } from "../store.js";
 import { bytesOf, exact, hex, hexDump, indentJson, visible } from "../text.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { indexes } from "./indexes.js";
 
 /** @import { Entry, Hex, Reads, Text, WatchEvent } from "../views.js" */
 
@@ -161,7 +162,8 @@ export function keys() {
     ${changes()}
     <div class="pair keys">
       ${card("Keys", answered(page, list), pages(page.data))}${card("Value", value())}
-    </div>`;
+    </div>
+    ${indexes(listed.find((it) => it.name === keyspace()))}`;
 }
 
 /** @param {Reads["EntryList"]} [page] */
