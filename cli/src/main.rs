@@ -111,6 +111,7 @@ async fn run(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), Failu
         Command::Put(_)
         | Command::Get(_)
         | Command::Increment(_)
+        | Command::Append(_)
         | Command::Touch(_)
         | Command::Delete(_)
         | Command::Batch(_) => interruptible(dispatch::run_request(command, &global, output)).await,

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::logging::{self, Log};
 use crate::notify::Notifier;
 
+mod dev;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod privacy;
@@ -43,23 +44,25 @@ const LAST_SPANS_WAIT: Duration = Duration::from_secs(1);
 
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
-    let config = load(&server.settings, None)?;
+    let settings = &server.settings;
+    let config = if server.dev { dev::settings(settings)? } else { load(settings, None)? };
     let log = logging::start(&config)?;
-    serve(config, server.exit_with_parent, &log).await.map_err(|failure| {
+    serve(config, &server, &log).await.map_err(|failure| {
         // Printing it directly would overtake queued lines, and wait for a stalled reader.
         log.print(&output.failure_text(&failure));
         Failure::new(failure.exit, "")
     })
 }
 
-async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Failure> {
+async fn serve(config: Config, server: &Server, log: &Log) -> Result<(), Failure> {
+    let (parent, is_dev) = (server.exit_with_parent, server.dev);
     // Listen before starting, so that a signal during log replay is not lost.
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let hangup = listen(SignalKind::hangup())?;
     let settings = config.show(true, true);
     let data_dir = data_dir(&config);
-    let banner = banner(&config, &settings);
+    let banner = banner(&config, if is_dev { "" } else { &settings });
     let join: BTreeSet<String> = config.cluster.join.iter().map(ToString::to_string).collect();
     // The file is written when the node joins a cluster.
     let identity = config.node.data_dir.join("IDENTITY");
@@ -67,7 +70,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     let needs_init = !identity.exists() && config.cluster.bootstrap_expect == 0;
     let tls_flags = tls_flags(&config);
     let node = tokio::select! {
-        node = start(config) => node.map_err(|error| {
+        node = start(config, is_dev) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
                 .next("`coracle config show --origin` shows the settings")
         })?,
@@ -76,26 +79,26 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         () = orphaned(parent) => return Ok(()),
     };
     let addresses = node.addresses();
-    let init_hint =
-        needs_init.then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags));
+    let hint = match is_dev {
+        true => Some(dev::greeting(&addresses.client)),
+        false => {
+            needs_init.then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags))
+        }
+    };
     match log.is_json {
         // Plain text lines would break a JSON log parser.
         true => {
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
             let version = env!("CARGO_PKG_VERSION");
             tracing::info!(version, %client, %peer, %http, data_dir, settings, "listening");
-            if let Some(text) = init_hint {
-                let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-                let lines: Vec<String> = lines.map(|words| words.join(" ")).collect();
-                tracing::info!("{}", lines.join("; "));
-            }
+            hint.iter().for_each(|text| tracing::info!("{}", in_one_line(text)));
         }
         false => {
             log.print(&format!(
                 "{banner}  clients {}   nodes {}   http {}",
                 addresses.client, addresses.peer, addresses.http
             ));
-            init_hint.iter().for_each(|text| log.print(text));
+            hint.iter().for_each(|text| log.print(text));
         }
     }
     let exporter = export_spans(&node);
@@ -117,6 +120,11 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     // Spans are not worth a longer wait.
     let _ = tokio::time::timeout(LAST_SPANS_WAIT, exporter.closed()).await;
     result
+}
+
+fn in_one_line(text: &str) -> String {
+    let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+    lines.collect::<Vec<_>>().join("; ")
 }
 
 /// Starts the export of spans, if OpenTelemetry's variables ask for it. A wrong one does not stop
@@ -141,11 +149,15 @@ fn export_spans(node: &RunningNode) -> watch::Sender<()> {
     exporter
 }
 
-/// Starts the node, with files that other users cannot read.
-async fn start(config: Config) -> Result<RunningNode, String> {
+/// Starts the node, with files that other users cannot read. One for development also forms its
+/// cluster.
+async fn start(config: Config, is_dev: bool) -> Result<RunningNode, String> {
     privacy::protect_new_files();
     let node = coracle_server::run(config.clone()).await.map_err(|error| error.to_string())?;
     privacy::protect_existing_files(&config);
+    if is_dev {
+        node.init_alone(dev::INIT_TIMEOUT).await?;
+    }
     Ok(node)
 }
 

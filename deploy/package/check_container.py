@@ -5,8 +5,9 @@ import os
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import elf
@@ -14,7 +15,7 @@ import network
 import rpm
 import toolchain
 from cluster import DATA, NUMBERS, SEEDS, Cluster
-from host import Failure, expect, install, run, scratch_directory
+from host import Failure, expect, install, retry, run, scratch_directory
 from machine import Boot, Machine
 from release import Release
 
@@ -33,7 +34,7 @@ Provides: /bin/sh /usr/sbin/groupadd /usr/sbin/useradd rtld(GNU_HASH)
 
 
 def image_installation(release: Release) -> None:
-    """Runs a cluster from the image."""
+    """Runs a cluster from the image, and then one node for development."""
     with scratch_directory() as scratch:
         boot = unpack(release, scratch)
         expect(boot.user != 0 and boot.group != 0, "the image runs as root")
@@ -42,6 +43,7 @@ def image_installation(release: Release) -> None:
         bundle = (boot.base / "etc/ssl/certs/ca-certificates.crt").read_text()
         expect("BEGIN CERTIFICATE" in bundle, "the image trusts no CA")
         _use(boot, release, scratch)
+        _use_for_development(boot, scratch)
 
 
 def image_upgrade(previous: Release, release: Release) -> None:
@@ -116,6 +118,23 @@ def _use(boot: Boot, release: Release, scratch: Path) -> None:
         cluster.wait_until_healthy(machines[0])
         cluster.expect_version(release.version)
         cluster.read_back()
+
+
+def _use_for_development(boot: Boot, scratch: Path) -> None:
+    """Starts `server --dev` twice on one volume, and calls it from another container.
+
+    There, the advertised address leads to another such node, as on a machine that publishes two.
+    """
+    volume = scratch / "volume-dev"
+    run("cp", "--archive", boot.base / DATA.lstrip("/"), volume)
+    dev = replace(boot, command=[*boot.command, "--dev"])
+    coracle = ["coracle", "--endpoints", f"{network.address(1)}:7400"]
+    with network.create() as net, closing(Machine(net, 2, dev, scratch)) as caller:
+        for words in (["put", "greeting", "hello"], ["get", "greeting"]):
+            with closing(Machine(net, 1, replace(dev, volumes={DATA: volume}), scratch)) as node:
+                Cluster(net, [node]).wait_for_probe(node, "readyz")
+                retry(partial(caller.run, *coracle, *words), 30)
+                _stop(node)
 
 
 @contextmanager

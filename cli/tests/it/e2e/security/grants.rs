@@ -114,7 +114,7 @@ fn part(key: &str, kind: Kind) -> v1::Operation {
 }
 
 fn put(key: &str) -> v1::Operation {
-    part(key, Kind::Put(v1::PutOperation { value: "new".into(), ttl_ms: 0 }))
+    part(key, Kind::Put(v1::PutOperation { value: "new".into(), ..Default::default() }))
 }
 
 fn check(key: &str) -> v1::Operation {

@@ -489,7 +489,19 @@ fn backup_cases(restore: u64) -> Vec<Case> {
 
 /// The last case deletes `shop`.
 fn keyspace_cases() -> Vec<Case> {
-    let mut cases = Vec::new();
+    let (keyspace, name) = ("shop".to_owned(), "by-total".to_owned());
+    let list = v1::ListIndexesRequest { keyspace: keyspace.clone() };
+    let index = v1::CreateIndexRequest {
+        keyspace: keyspace.clone(),
+        name: name.clone(),
+        fields: vec!["$.total".to_owned()],
+        ..Default::default()
+    };
+    let mut cases = vec![
+        case("CreateIndex", &index, OWN),
+        case("ListIndexes", &list, &["scanner", "owner", "monitor", "operator", "root"]),
+        case("DropIndex", &v1::DropIndexRequest { keyspace, name, ..Default::default() }, OWN),
+    ];
     for (validate_only, on_cluster, on_shop) in
         [(true, MONITOR, MONITOR_OR_OWN), (false, OPERATE, OWN)]
     {
