@@ -17,6 +17,7 @@ LANGUAGES = {
 ROWS = {
     "Reads": "get multiget put ifversion increment batch scan",
     "Touch": "touch keepttl replaced|getandput within|incrementwithin|atmost list",
+    "Indexes": "createindex index dropindex append expiresat|expiresatms",
     "Transactions": "transact lock campaign",
     "Watches": "watch snapshot",
     "Queues": "queue push done",

@@ -21,7 +21,8 @@ def blocks(page):
 
 EXAMPLES = blocks("client/python/README.md") + blocks("docs/client-reference.md")
 # The pages whose examples form one program. Comments that begin with "prints" give its output.
-PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in ["keys", "transactions", "feed"]}
+PAGES = ["keys", "modelling", "transactions", "feed"]
+PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in PAGES}
 
 
 def example(word):
