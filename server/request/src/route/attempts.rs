@@ -20,6 +20,7 @@ use super::Router;
 use super::feature::{AnyFeature, Replica, Serve};
 use super::place::{Place, ServedBy};
 use super::retry::{RetryAction, RetryState};
+use super::spans::Observed;
 use super::target::{
     self, AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally,
 };
@@ -56,12 +57,24 @@ impl Router {
         operation: &mut Operation,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let mut observed = self.observe(operation, ctx, Instant::now());
-        let (ctx, trace) = (&observed.ctx, &mut observed.trace);
-        // Held until the write completes, so that the client watermark cannot pass it.
+        let observed = self.observe(operation, ctx, Instant::now());
         let issued = self.assign_id(operation);
+        self.complete(feature, operation, issued, None, observed).await
+    }
+
+    /// Makes an operation's attempts, after the one that has `failed`. An id that this node has
+    /// `issued` is held until the end, so that the client watermark cannot pass it.
+    pub(crate) async fn complete(
+        &self,
+        feature: &dyn AnyFeature,
+        operation: &mut Operation,
+        issued: Option<IssuedId>,
+        failed: Option<Fault>,
+        mut observed: Observed,
+    ) -> Result<Answer, Fault> {
+        let (ctx, trace) = (&observed.ctx, &mut observed.trace);
         let (routed, is_own) = (Routed { feature, operation, ctx }, issued.is_some());
-        let result = match self.execute_with_retries(routed, is_own, None, trace).await {
+        let result = match self.execute_with_retries(routed, is_own, failed, trace).await {
             Err(fault) if is_own && fault.reason == Reason::RetryWindowPassed => {
                 self.repeat_under_new_id(feature, operation, fault, ctx, trace).await
             }

@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_raft::command::Write;
 use coracle_raft::group::Group;
@@ -19,13 +18,12 @@ use tokio::time::Instant;
 use super::Writes;
 use crate::call::fields::{request_id, requested_keyspace, shard_of};
 use crate::call::growth::Growth;
+use crate::call::request_ids::IssuedId;
 use crate::call::response::{WriteKind, write_response};
 use crate::call::trace::TraceStep;
-use crate::call::{Call, CallResult, Respond};
+use crate::call::{Call, Respond};
 use crate::route::Router;
-use crate::route::attempts::Routed;
 use crate::route::feature::Feature;
-use crate::route::spans::Observed;
 use crate::route::write_tracker::Period;
 
 /// The writes of a run that share an attempt.
@@ -34,7 +32,8 @@ pub(crate) struct SharedWrite<'a> {
     map: Arc<ShardMap>,
     group: Arc<Group>,
     keyspace: KeyspaceId,
-    calls: Vec<(&'a Call, WriteKind)>,
+    /// With the id that this node has issued, if the call came without one.
+    calls: Vec<(&'a mut Call, WriteKind, Option<IssuedId>)>,
     /// The write of each of `calls`. Never empty.
     writes: Vec<Write>,
     tracked: Arc<Period>,
@@ -46,8 +45,6 @@ impl Writes {
         router: &'a Router,
         run: &mut Vec<&'a mut Call>,
     ) -> Option<SharedWrite<'a>> {
-        // The router issues the missing ids.
-        run.iter_mut().find_map(|call| *request_id(&mut call.operation)?)?;
         let first = run.first().filter(|call| !call.ctx.remaining().is_zero())?;
         // Before the map is read: see `await_older_requests`.
         let tracked = router.writes.begin();
@@ -67,11 +64,16 @@ impl Writes {
         let (mut calls, mut writes) =
             (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
         for call in std::mem::take(run) {
+            let issued = router.assign_id(&mut call.operation);
             let Some((write, kind)) = resolve(call) else {
+                // The router must know that the id is this node's, so it issues another.
+                if let Some((id, _)) = request_id(&mut call.operation).zip(issued) {
+                    *id = None;
+                }
                 run.push(call);
                 continue;
             };
-            calls.push((&*call, kind));
+            calls.push((call, kind, issued));
             writes.push(write);
         }
         let first_id = writes.first()?.id;
@@ -101,7 +103,7 @@ impl SharedWrite<'_> {
         let served = router.served(&group, Position::default(), true);
         let is_slow = began.elapsed() >= router.parts.slow_threshold;
         let (mut ready, mut failed) = (Vec::with_capacity(results.len()), Vec::new());
-        for ((call, kind), written) in calls.into_iter().zip(results) {
+        for ((call, kind, issued), written) in calls.into_iter().zip(results) {
             let mut observed = router.observe(&call.operation, &call.ctx, began);
             observed.trace.shard = Some(shard);
             let result = match written {
@@ -118,7 +120,13 @@ impl SharedWrite<'_> {
             };
             if let Err(fault) = result {
                 observed.trace.add(TraceStep::FailedAttempt, began.elapsed());
-                failed.push(retry(router, call, fault, observed));
+                failed.push(async move {
+                    let Call { index, operation, .. } = call;
+                    (
+                        *index,
+                        router.complete(&Writes, operation, issued, Some(fault), observed).await,
+                    )
+                });
                 continue;
             }
             router.count_conflict(&call.operation, &call.ctx, &result);
@@ -134,12 +142,4 @@ impl SharedWrite<'_> {
             respond(vec![result]);
         }
     }
-}
-
-/// Continues a write whose first attempt ended with `fault`, under the same id.
-async fn retry(router: &Router, call: &Call, fault: Fault, mut observed: Observed) -> CallResult {
-    let routed = Routed { feature: &Writes, operation: &call.operation, ctx: &observed.ctx };
-    let result = router.execute_with_retries(routed, false, Some(fault), &mut observed.trace).await;
-    router.conclude(&observed, &result);
-    (call.index, result)
 }

@@ -66,6 +66,21 @@ async fn writes_of_every_kind_share_one_entry_and_are_applied_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_without_ids_share_a_run_unless_they_belong_elsewhere() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let puts = [put(&key, "1"), put(&key_on(3), "elsewhere"), put(&key, "2")];
+    let ready = nodes.one.enter_run(puts.map(Operation::Put).into()).await;
+    let mut indexes: Vec<Vec<usize>> =
+        ready.iter().map(|results| results.iter().map(|it| it.0).collect()).collect();
+    indexes.sort();
+    assert_eq!(indexes, [vec![0, 2], vec![1]]);
+    assert_eq!(errors(ready), [None; 3]);
+    assert_eq!(nodes.one.value(&key).await.as_deref(), Some("2"));
+    assert_eq!(nodes.two.value(&key_on(3)).await.as_deref(), Some("elsewhere"));
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refused_call_leaves_the_rest_of_its_run_alone() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let puts = [put(&key, "1"), put("", "no key"), put(&key_on(3), "elsewhere")];
