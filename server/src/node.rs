@@ -408,8 +408,8 @@ impl NodeContext {
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
-        let loads = Loads::new(member.router.clone(), &self.parts, self.backup_keys.clone());
-        let imports = ImportServiceServer::new(ImportApi(member.router.clone(), loads));
+        let loads = Loads::new(member.door.clone(), &self.parts, self.backup_keys.clone());
+        let imports = ImportServiceServer::new(ImportApi(member.door.clone(), loads));
         let feed = Feed::new(member.door.clone(), member.watches.clone(), member.snapshots.clone());
         let queues = QueueServiceServer::new(crate::rpc::queue::QueueApi::new(member.door.clone()));
         let recovery = RecoveryApi(NodeRecovery::new(self.clone()));

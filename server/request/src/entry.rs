@@ -1,6 +1,6 @@
 //! Admits every operation on keys, whichever way it came: as a plain call, in a pipeline, as the
-//! start of a `stream`, or from one of the node's `peers`. Snapshots and administrative acts, such as
-//! imports, name no keys to check. Their services check the caller, and take a permit themselves.
+//! start of a `stream`, or from one of the node's `peers`. Snapshots and imports are `keyless`: they
+//! need no grant on keys, but share the same limits and capacity.
 //!
 //! Requests enter in **runs**: the gets, or the writes within one entity, that one message of a
 //! pipeline has for one shard and keyspace (see [`runs`]). Any other request is a run of one.
@@ -13,6 +13,7 @@ mod audit;
 mod pass;
 pub mod stream;
 mod peers;
+mod keyless;
 
 use std::sync::Arc;
 

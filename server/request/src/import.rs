@@ -19,7 +19,6 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Import, ImportKind, ImportRecord};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_server_security::access::Rights;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
@@ -41,14 +40,13 @@ const LAST_MS: u64 = u64::MAX >> 16;
 /// Timeout for ending a shard's imports. The next call tries again.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Writes an import's records to their shards. The caller must have checked for `ADMIN`.
+/// Writes an import's records to their shards.
 pub fn import<'a>(
     router: &'a Arc<Router>,
     request: &'a v1::ImportRequest,
     ctx: &'a RequestContext,
 ) -> BoxFuture<'a, Result<v1::ImportResponse, Fault>> {
     Box::pin(async move {
-        let _permit = router.admission().admit(request.encoded_len() as u64)?;
         check_records(router, request)?;
         if find_keyspace(&*router.current_map()?, request).is_err() {
             // The caller may have just created the keyspace, or replaced its fence.
@@ -57,15 +55,6 @@ pub fn import<'a>(
         let ctx = RequestContext { origin: Origin::Node, keyspace_id: request.keyspace_id, ..*ctx };
         retry_stale_routes(router, &ctx, || send_parts(router, request, &ctx)).await
     })
-}
-
-/// Charges a restore's import to the caller's rate limits, like writes of its records.
-///
-/// No quota applies. Until its end, a restore also stores the keys that it replaces and the changes
-/// that it replays, and nobody can delete keys in a closed keyspace.
-pub fn charge(rights: &Rights, request: &v1::ImportRequest) -> Result<(), Fault> {
-    let cost = (request.records.len() as u64, request.encoded_len() as u64);
-    rights.charge(request.keyspace_id, cost, false)
 }
 
 async fn send_parts(

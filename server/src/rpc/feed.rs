@@ -18,7 +18,7 @@ use coracle_server_request::entry::Door;
 use coracle_server_request::entry::stream::StreamGuard;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::{Watch, Watches};
-use coracle_server_security::access::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Caller};
+use coracle_server_security::access::Caller;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::Instant;
@@ -79,14 +79,7 @@ impl Feed {
 
     async fn fix(&self, request: Request<v1::SnapshotRequest>) -> Result<u64, Fault> {
         let ctx = context_of(&request)?;
-        let caller = Caller::of(&request)?;
-        let (rights, action) = (caller.rights()?, caller.action());
-        // The answer is only a time, so it needs no grant.
-        rights.check_known(action)?;
-        self.door.router().admission().check_capacity(ctx.priority, 1)?;
-        let charged = rights.charge(ALL_KEYSPACES, (1, 0), false);
-        charged.map_err(|fault| rights.report_refusal(action, ALL_KEYSPACES_NAME, fault))?;
-        let _permit = self.door.router().admission().admit(0)?;
+        let _permit = self.door.admit_snapshot(Caller::of(&request)?, &ctx)?;
         self.snapshots.fix(&request.get_ref().rings, ctx.deadline).await
     }
 }

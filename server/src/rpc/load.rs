@@ -12,8 +12,7 @@ use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys};
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 use coracle_proto::v1;
 use coracle_server_request::call::context::{Priority, RequestContext};
-use coracle_server_request::import::{charge, import};
-use coracle_server_request::route::Router;
+use coracle_server_request::entry::Door;
 use coracle_server_security::access::Caller;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
@@ -30,7 +29,7 @@ const RETRY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The loads of a node. Nothing remains of one after its call.
 pub(crate) struct Loads {
-    router: Arc<Router>,
+    door: Door,
     exec: Arc<dyn Exec>,
     buckets: Arc<dyn Buckets>,
     /// `backup.allow` and `backup.read`.
@@ -65,10 +64,10 @@ struct NodeSink<'a> {
 }
 
 impl Loads {
-    pub(crate) fn new(router: Arc<Router>, parts: &NodeParts, keys: Keys) -> Loads {
+    pub(crate) fn new(door: Door, parts: &NodeParts, keys: Keys) -> Loads {
         let backup = &parts.config.backup;
         Loads {
-            router,
+            door,
             exec: parts.exec.clone(),
             buckets: parts.buckets.clone(),
             readable: backup.allow.iter().chain(&backup.read).cloned().collect(),
@@ -86,8 +85,8 @@ impl Loads {
         caller: &Caller,
         ctx: RequestContext,
     ) -> Result<v1::LoadResponse, Fault> {
-        let (map, admission) = (self.router.current_map()?, self.router.admission());
-        check_load(&map, self.router.node(), request)?;
+        let (map, admission) = (self.door.router().current_map()?, self.door.router().admission());
+        check_load(&map, self.door.router().node(), request)?;
         let file = File::of(request).map_err(|error| Fault::invalid("file", error.to_string()))?;
         let bucket = self.open(&request.url)?;
         let sink = NodeSink { loads: self, caller, ctx };
@@ -112,7 +111,7 @@ impl Loads {
             let message = format!(
                 "neither backup.allow nor backup.read of n{} covers {url}: add this URL or one \
                  above it to backup.read on every node that loads it, and restart them",
-                self.router.node().0
+                self.door.router().node().0
             );
             return Err(Fault::new(Reason::NotAllowed, message));
         }
@@ -122,7 +121,7 @@ impl Loads {
     /// Admits a load. Together, loads hold at most half of the memory for requests, and their
     /// imports about a quarter. The rest stays for clients.
     fn take_slot(&self, bytes: u64) -> Result<Slot<'_>, Fault> {
-        let (node, bytes_max) = (self.router.node().0, self.budget_bytes / 2);
+        let (node, bytes_max) = (self.door.router().node().0, self.budget_bytes / 2);
         if bytes > bytes_max {
             let message = format!(
                 "n{node} needs {} MiB for this file, and has {} MiB for loads: raise \
@@ -148,7 +147,7 @@ impl Loads {
             Error::Unavailable { .. } => Reason::Unreachable,
             _ => Reason::NotAllowed,
         };
-        let message = format!("n{} cannot read the backup: {error}", self.router.node().0);
+        let message = format!("n{} cannot read the backup: {error}", self.door.router().node().0);
         Fault::new(reason, message).with_outcome(Outcome::NotApplied)
     }
 }
@@ -162,23 +161,13 @@ impl Drop for Slot<'_> {
 }
 
 impl NodeSink<'_> {
-    /// Imports under the same rate limits as if the caller had sent the records.
-    async fn import_once(
-        &self,
-        request: &v1::ImportRequest,
-        ctx: &RequestContext,
-    ) -> Result<(), Fault> {
-        if request.is_restore {
-            charge(&*self.caller.rights()?, request)?;
-        }
-        import(&self.loads.router, request, ctx).await.map(drop)
-    }
-
     /// Repeats an import until its own deadline, since a failure costs the caller a whole file.
     async fn import_patiently(&self, request: v1::ImportRequest) -> Result<(), Fault> {
         let (ctx, mut backoff) = (self.ctx.next_page(), RETRY_WAIT_MIN);
         loop {
-            let Err(fault) = self.import_once(&request, &ctx).await else { return Ok(()) };
+            let Err(fault) = self.loads.door.import(self.caller, &request, &ctx).await else {
+                return Ok(());
+            };
             let wait = backoff.max(Duration::from_millis(fault.retry_after_ms));
             if fault.retry() == Retry::Never || Instant::now() + wait >= ctx.deadline {
                 return Err(fault);

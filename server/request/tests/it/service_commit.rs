@@ -640,16 +640,19 @@ async fn a_batch_within_a_shard_changes_nothing_if_any_keyspace_is_over_its_quot
     let mode = v1::AccessMode::Open.into();
     access.install(Some(v1::Policy { mode, limits, ..Default::default() }), 1);
     access.limits().set_over_quota(&[2]);
-    let rights = Caller::new(&access, "Test", Channel::plain(), None).unwrap().rights().unwrap();
+    let caller = Caller::new(&access, "Test", Channel::plain(), None).unwrap();
+    let rights = caller.rights().unwrap();
 
     let (request, ctx) = (with_id(&nodes, count_key_and_row(1)), RequestContext::client(None));
     let call = Call::lone(Operation::Commit(request.clone()), ctx);
     let fault = nodes.one.door.serve(&rights, call).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::QuotaExceeded, Outcome::NotApplied));
-    // Only a restore may go on.
+    // Only a restore may go on, here as far as the check of its empty key.
     let records = vec![v1::ImportRecord::default()];
-    let import = v1::ImportRequest { keyspace_id: 2, records, ..Default::default() };
-    coracle_server_request::import::charge(&rights, &import).unwrap();
+    let import =
+        v1::ImportRequest { keyspace_id: 2, records, is_restore: true, ..Default::default() };
+    let fault = nodes.one.door.import(&caller, &import, &ctx).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::InvalidArgument);
     // Without a caller, no quota applies.
     assert_first_count(&nodes.one, request).await;
     nodes.stop().await;
