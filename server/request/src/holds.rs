@@ -9,21 +9,23 @@
 //! | a continuous backup | the changes since its last delta | `backups` |
 //! | a subscription | the changes since its cursors | `feed::retention` |
 //!
-//! The cursors are ordinary keys, which only the feed can read. So its pass over them also joins
-//! the holds of all four, and replicates them. All yield to a full disk by one rule (`room`), and
-//! errors name them (`names`). A **pin** keeps one version for a few minutes (`pins`).
+//! The cursors are ordinary keys, which the feed reads and hands down. The [`setter`] joins the holds
+//! of all four, and replicates them. All yield to a full disk by one rule (`room`), and errors name
+//! them (`names`). A **pin** keeps one version for a few minutes (`pins`).
 
 pub(crate) mod scans;
 pub(crate) mod renewal;
 pub(crate) mod watches;
-pub(crate) mod backups;
-pub(crate) mod room;
+pub mod backups;
+pub mod room;
 pub(crate) mod names;
 mod pins;
+pub mod setter;
 
 /// What a node knows of the readers of old versions.
 #[derive(Default)]
 pub struct Holds {
     pub(crate) scans: scans::ScanHolds,
+    pub(crate) watches: watches::WatchHolds,
     pub(crate) holders: names::Holders,
 }

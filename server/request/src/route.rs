@@ -28,9 +28,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, META_SHARD, NodeId, ShardId, ShardMap};
 use coracle_proto::{limits, v1};
 use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_server_base::activity::Activity;
 use coracle_server_base::load::Loads;
@@ -268,6 +269,13 @@ impl Router {
         &self.parts.admission
     }
 
+    /// Returns the data shards that this node leads.
+    pub(crate) fn led_groups(&self) -> Vec<Arc<Group>> {
+        let mut groups = self.parts.host.groups();
+        groups.retain(|group| group.shard() != META_SHARD && group.leads());
+        groups
+    }
+
     /// Returns the node's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.parts.metrics
@@ -306,4 +314,9 @@ impl Router {
         let clock = &self.parts.clock;
         clock.check().map_or(0, |()| HybridTime::last_of_ms(clock.now_ms()).0)
     }
+}
+
+/// Returns whether a replica leads and has a quorum. Without one it would hear of no later change.
+pub(crate) fn is_serving(group: &Group) -> bool {
+    group.leads() && !group.leads_without_quorum()
 }

@@ -31,7 +31,7 @@ pub(super) fn connect(
     let feed = LocalFeed { peers: Arc::downgrade(peers), retention: Arc::downgrade(retention) };
     control.set_change_feed(Arc::new(feed));
     let control = control.clone();
-    retention.set_backup_cursor(Arc::new(move |ring| {
+    retention.holds.set_backup_cursor(Arc::new(move |ring| {
         let control = control.clone();
         async move { control.backup_cursor(ring).await }.boxed()
     }));

@@ -27,15 +27,15 @@ use tokio_util::sync::CancellationToken;
 use super::fixer::Fixer;
 use crate::call::error::{self, LeaderHint, ServeError};
 use crate::call::response;
-use crate::holds::watches::WatchHolds;
+use crate::holds::Holds;
 use crate::route::target::leader_in;
-use crate::route::{Router, rings};
+use crate::route::{Router, is_serving, rings};
 
 /// The leader's side of the feed.
 pub(super) struct Leader {
     pub(super) router: Arc<Router>,
     pub(super) fixer: Fixer,
-    pub(super) holds: WatchHolds,
+    pub(super) holds: Arc<Holds>,
     /// For each node and ring, what makes the last poll of its notifier answer.
     pub(super) last_polls: Mutex<BTreeMap<(NodeId, RingId), CancellationToken>>,
     /// The setting `test.change_log`.
@@ -43,8 +43,8 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(router: Arc<Router>, starts_logs: bool) -> Leader {
-        let (fixer, holds) = (Fixer::new(router.metrics().clone()), WatchHolds::default());
+    pub(super) fn new(router: Arc<Router>, holds: Arc<Holds>, starts_logs: bool) -> Leader {
+        let fixer = Fixer::new(router.metrics().clone());
         Leader { router, fixer, holds, last_polls: Mutex::default(), starts_logs }
     }
 
@@ -165,13 +165,6 @@ impl Leader {
         }
     }
 
-    /// Returns the data shards that this node leads.
-    pub(super) fn led_groups(&self) -> Vec<Arc<Group>> {
-        let mut groups = self.router.parts.host.groups();
-        groups.retain(|group| group.shard() != META_SHARD && group.leads());
-        groups
-    }
-
     /// Converts a local replica's error, adding its leader hint.
     pub(super) fn to_fault(&self, group: &Group, error: ServeError) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.router.node());
@@ -188,11 +181,6 @@ impl Leader {
         let leader = leader.map(|node| LeaderHint { node, term: known.leader_term });
         error::not_leader(map.as_deref(), shard, leader).with(metadata::NODE, self.router.node())
     }
-}
-
-/// Returns whether a replica leads and has a quorum. Without one it would hear of no later change.
-pub(super) fn is_serving(group: &Group) -> bool {
-    group.leads() && !group.leads_without_quorum()
 }
 
 /// Refuses the keyspaces of another ring, of which a replica would report no change.

@@ -42,7 +42,6 @@ pub(super) type ReadSubscriptions = Arc<
 /// A node's access to the change logs of all shards.
 pub struct FeedPeers {
     pub(super) leader: Leader,
-    pub(super) holds: Arc<Holds>,
     /// Set once `retention` runs.
     pub(super) read_subscriptions: Mutex<Option<ReadSubscriptions>>,
     /// Counts failed guesses, so that the voters of a shard without a known leader take turns.
@@ -53,10 +52,9 @@ impl FeedPeers {
     /// Creates it. Without `starts_logs`, this node starts no change log and refuses watches.
     /// Versions of quiet shards are fixed only while `upkeep::run` runs.
     pub(crate) fn new(router: Arc<Router>, holds: Arc<Holds>, starts_logs: bool) -> Arc<FeedPeers> {
-        let leader = Leader::new(router, starts_logs);
+        let leader = Leader::new(router, holds, starts_logs);
         Arc::new(FeedPeers {
             leader,
-            holds,
             read_subscriptions: Mutex::default(),
             failures: AtomicU32::new(0),
         })

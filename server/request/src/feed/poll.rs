@@ -37,10 +37,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::attached::{self, AttachedPage};
-use super::leader::{Leader, check_ring, encode_error, is_serving, position, serve_error};
+use super::leader::{Leader, check_ring, encode_error, position, serve_error};
 use super::ranges;
 use crate::call::error::ServeError;
-use crate::route::rings;
+use crate::route::{is_serving, rings};
 
 /// Bytes of keys in one response, a quarter of the forward lane. The shards get equal shares, and
 /// one that exceeds its share is skipped.
@@ -250,7 +250,7 @@ impl<'a> PolledArc<'a> {
             Some(group) if !group.leads() => group,
             _ => self.leader.group(&self.cursor, deadline).await?,
         };
-        self.leader.holds.record_poll(shard, keyspaces, router.now_ms());
+        self.leader.holds.watches.record_poll(shard, keyspaces, router.now_ms());
         let mut fixed = self.leader.fixer.subscribe(&group);
         let version = *fixed.borrow_and_update();
         let read = timeout_at(deadline, self.read_keys(&group, version, deadline)).await;

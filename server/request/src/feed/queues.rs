@@ -113,7 +113,7 @@ impl TaskCounts {
 
     /// Returns the queues in the shards that this node leads.
     pub fn stats(&self) -> Vec<QueueStats> {
-        let led = self.peers.leader.led_groups();
+        let led = self.peers.router().led_groups();
         let Ok(map) = self.peers.router().current_map() else { return Vec::new() };
         let mut stats = Vec::new();
         let shards = self.shards.lock();
@@ -145,7 +145,7 @@ impl TaskCounts {
         };
         let led: BTreeMap<_, _> = self
             .peers
-            .leader
+            .router()
             .led_groups()
             .iter()
             .filter_map(|it| with_queues(it.shard()))

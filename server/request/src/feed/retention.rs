@@ -10,47 +10,37 @@
 //!
 //! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
 //! shards hold them all.
-//!
-//! The other holds (see `crate::holds`) are added here. Those of watches join each round's, and are
-//! raised in between. Those of continuous backups stand at a cursor that the controller names. Those
-//! of scans are added at once, and raised only in a round.
 
 mod rounds;
 mod sharing;
 mod stalls;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
     KEEP_MS_MAX, Progress, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
 use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, RingId, Shard, ShardId, ShardMap};
-use coracle_raft::apply::history::{REVISION_DELETED, holds_max};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
-use futures_util::future::{BoxFuture, join_all, join4};
+use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::leader::is_serving;
 use super::peers::FeedPeers;
 use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
 use super::walk;
-pub use crate::holds::backups::AskBackupCursor;
-use crate::holds::backups::{self, Need};
+use crate::holds::backups::Need;
 use crate::holds::names::Holder;
-pub use crate::holds::room::FullDisks;
-use crate::holds::scans::{is_for_scans, is_only_for_scans};
-use crate::holds::watches::watchable_history_ms;
-use crate::holds::{renewal, room};
+use crate::holds::room::FullDisks;
+use crate::holds::setter::{HoldSetter, STEP_TIMEOUT};
 use crate::route::{FAN_OUT_MAX, rings};
 pub use rounds::SubscriptionLag;
 use rounds::{Report, Rounds};
@@ -58,11 +48,6 @@ use stalls::OBSERVED_LAG;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Interval for raising the holds of watches, and so the longest time by which they lengthen a
-/// history.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for asking for changes, and for replicating holds. The old holds then stay.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Failed rounds in a row from which all keyspaces are held and the failure is reported. An
 /// election can fail one, and two end well within the shortest history that a subscription accepts.
 const FAILED_ROUNDS_MIN: u32 = 2;
@@ -78,25 +63,20 @@ enum Occasion {
     Backup,
 }
 
-/// A node's part in holding history for subscriptions, watches, backups and scans.
+/// A node's rounds over the cursors of subscriptions.
 pub struct Retention {
     peers: Arc<FeedPeers>,
-    full_disks: FullDisks,
-    ask_backup_cursor: OnceLock<AskBackupCursor>,
+    /// Replicates the holds that the rounds find, with those of the other holders.
+    pub holds: HoldSetter,
     rounds: Mutex<BTreeMap<RingId, Arc<Rounds>>>,
 }
 
 impl Retention {
-    /// Creates it. Holds change only in [`Retention::round`], [`Retention::hold_for_watches`] and
-    /// [`Retention::make_room`].
+    /// Creates it. Nothing changes by itself before [`Retention::run`].
     pub fn new(peers: Arc<FeedPeers>, full_disks: FullDisks) -> Arc<Retention> {
-        let (ask_backup_cursor, rounds) = Default::default();
-        Arc::new(Retention { peers, full_disks, ask_backup_cursor, rounds })
-    }
-
-    /// Makes later rounds hold changes for continuous backups. Later calls have no effect.
-    pub fn set_backup_cursor(&self, ask: AskBackupCursor) {
-        self.ask_backup_cursor.get_or_init(|| ask);
+        let (router, is_enabled) = (peers.router().clone(), peers.check_enabled().is_ok());
+        let holds = HoldSetter::new(router, peers.leader.holds.clone(), full_disks, is_enabled);
+        Arc::new(Retention { peers, holds, rounds: Mutex::default() })
     }
 
     fn rounds_of(&self, ring: RingId) -> Arc<Rounds> {
@@ -194,28 +174,10 @@ impl Retention {
             Box::pin(async move { retention?.read_for_all(request).await })
         }));
         let rounds = rings::run_for_each(self.peers.router().map(), |ring| self.run_rounds(ring));
-        let watches = async {
-            loop {
-                // A new watch is protected at once, an old one needs no more than the interval.
-                tokio::select! {
-                    biased;
-                    () = self.peers.leader.holds.wake.notified() => {}
-                    () = self.peers.holds.scans.needs_older.notified() => {}
-                    () = sleep(WATCH_INTERVAL) => {}
-                }
-                self.hold_for_watches().await;
-            }
-        };
-        let room = async {
-            loop {
-                sleep(INTERVAL).await;
-                self.make_room().await;
-            }
-        };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join4(rounds, watches, room, renewal::run(self.peers.router(), &self.peers.holds)) => {}
+            _ = join(rounds, self.holds.run()) => {}
         }
     }
 
@@ -238,76 +200,6 @@ impl Retention {
             self.find_stalls_in(&rounds).await;
             sleep(sharing::until_next_round(router.now_ms(), INTERVAL)).await;
         }
-    }
-
-    /// Updates the holds that watches and scans need on the shards that this node serves, and holds
-    /// new keyspaces for backups. It reads no cursors, so it also works while another shard is down.
-    pub async fn hold_for_watches(&self) {
-        self.peers.holds.scans.expire();
-        if self.peers.check_enabled().is_err() {
-            return;
-        }
-        let mut groups = self.peers.leader.led_groups();
-        groups.retain(|group| is_serving(group));
-        let served: BTreeSet<ShardId> = groups.iter().map(|group| group.shard()).collect();
-        self.peers.leader.holds.retain(|shard| served.contains(&shard));
-        let mut updates = Vec::new();
-        for group in &groups {
-            updates.push(timeout(STEP_TIMEOUT, async move {
-                if !self.has_current_holds(group).await {
-                    return;
-                }
-                // With the same `read_at`, this cannot undo a round.
-                let (mut subscribed, read_at) = group.holds_with_read_at();
-                subscribed.retain(|hold| !hold.is_for_watches());
-                if let Ok(map) = self.peers.router().current_map() {
-                    backups::add_missing(&mut subscribed, logged_keyspaces(&map, group));
-                }
-                self.replicate(group, subscribed, read_at).await;
-            }));
-        }
-        // The next call checks again, whatever the outcome.
-        join_all(updates).await;
-    }
-
-    /// Raises the holds of the shards that this node leads, if most of their disks are full. It
-    /// reads no cursors either.
-    pub async fn make_room(&self) {
-        let router = self.peers.router();
-        let Ok(map) = router.current_map() else { return };
-        for group in self.peers.leader.led_groups() {
-            let shard = group.shard();
-            for Hold { keyspace: id, version, .. } in group.holds() {
-                let Some(full) = (self.full_disks)(shard) else { break };
-                let Some(keyspace) = map.keyspace_by_id(KeyspaceId(id)) else { continue };
-                let history_ms = keyspace.history_ms.max(room::KEPT_MS);
-                let unheld = HybridTime::at_ms(router.now_ms().saturating_sub(history_ms)).0;
-                let old = group.old_versions(id, (version.max(group.threshold(id)), unheld)).await;
-                let Some(version) = room::yields_to(old) else { continue };
-                // The next call measures again, whatever the outcome.
-                if timeout(STEP_TIMEOUT, self.raise(&group, id, version)).await == Ok(true) {
-                    let keyspace = &keyspace.name;
-                    tracing::warn!(%shard, %keyspace, full, "gave up old versions that readers hold");
-                }
-            }
-        }
-    }
-
-    /// Raises one hold, and returns whether the shard has applied that.
-    async fn raise(&self, group: &Group, keyspace: u32, version: u64) -> bool {
-        let Some(rounds) = rings::of_group(group).map(|ring| self.rounds_of(ring)) else {
-            return false;
-        };
-        // A round that changes the holds meanwhile may have the same `read_at`.
-        let _running = rounds.running.lock().await;
-        if !self.has_current_holds(group).await {
-            return false;
-        }
-        let (mut holds, read_at) = group.holds_with_read_at();
-        for hold in holds.iter_mut().filter(|hold| hold.keyspace == keyspace) {
-            hold.version = hold.version.max(version);
-        }
-        group.set_holds(read_at, holds).await.is_ok()
     }
 
     /// Reads the cursors, and updates the holds of the shards that this node leads. Returns the
@@ -342,13 +234,13 @@ impl Retention {
     async fn run_round(&self, rounds: &Rounds, occasion: Occasion) -> Result<(), Fault> {
         let (router, ring) = (self.peers.router(), rounds.ring);
         let is_for_backup = occasion == Occasion::Backup;
-        let _running = rounds.running.lock().await;
+        let _running = self.holds.lock(ring).await;
         // Before the cursors are read: a shard's previous leader may have seen newer ones.
-        let mut groups = self.peers.leader.led_groups();
+        let mut groups = router.led_groups();
         groups.retain(|group| rings::of_group(group) == Some(ring));
         if groups.is_empty() || self.peers.check_enabled().is_err() {
             *rounds.report.lock() = Report::default();
-            self.peers.holds.holders.0.lock().remove(&ring);
+            self.peers.leader.holds.holders.0.lock().remove(&ring);
             return Ok(());
         }
         let records = walk::subscriptions(router.current_map()?.ring(ring)).cloned();
@@ -370,11 +262,17 @@ impl Retention {
             }
         };
         let holds = holds_of(&map, ring, &found.all, found.version);
-        let need = self.need_of_backups(ring, &groups, is_for_backup).await;
-        self.peers.holds.holders.0.lock().insert(ring, holders_of(&map, ring, &found.all, &need));
+        let need = self.holds.need_of_backups(ring, &groups, is_for_backup).await;
+        self.peers
+            .leader
+            .holds
+            .holders
+            .0
+            .lock()
+            .insert(ring, holders_of(&map, ring, &found.all, &need));
         let mut updates = Vec::new();
         for group in &groups {
-            let update = self.update(group, holds.clone(), &need, found.version);
+            let update = self.holds.update(group, holds.clone(), &need, found.version);
             updates.push(timeout(STEP_TIMEOUT, update));
         }
         // The next round checks again, whatever the outcome.
@@ -382,20 +280,6 @@ impl Retention {
         let report = self.report_of(&map, ring, &found).await;
         *rounds.report.lock() = report;
         Ok(())
-    }
-
-    /// Asks the controller what continuous backups need. Their polls leave holds like those of
-    /// watches, so a node whose shards have no hold need not ask.
-    async fn need_of_backups(&self, ring: RingId, groups: &[Arc<Group>], begins: bool) -> Need {
-        let may_exist = begins || groups.iter().any(|group| !group.holds().is_empty());
-        let Some(ask) = self.ask_backup_cursor.get().filter(|_| may_exist) else {
-            return Need::Nothing;
-        };
-        match ask(ring).await {
-            Ok(Some(cursor)) => Need::Changes { cursor },
-            Ok(None) => Need::Nothing,
-            Err(_) => Need::Unknown,
-        }
     }
 
     /// Returns all subscriptions, as of no earlier than the holds of `groups`. A shard would ignore
@@ -492,87 +376,13 @@ impl Retention {
         for group in groups {
             updates.push(timeout(STEP_TIMEOUT, async move {
                 if failed_rounds >= FAILED_ROUNDS_MIN {
-                    self.hold_all(map, rounds.ring, group).await;
+                    self.holds.hold_all(map, rounds.ring, group).await;
                 } else {
-                    self.release_for_scans(group).await;
+                    self.holds.release_for_scans(group).await;
                 }
             }));
         }
         join_all(updates).await;
-    }
-
-    /// Raises or ends the holds that only scans needed, which takes no cursors.
-    async fn release_for_scans(&self, group: &Group) {
-        if self.has_current_holds(group).await {
-            let (mut holds, read_at) = group.holds_with_read_at();
-            holds.retain(|hold| !hold.is_for_watches() && !is_only_for_scans(hold));
-            self.replicate(group, holds, read_at).await;
-        }
-    }
-
-    /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription. The
-    /// next round that succeeds replaces these holds.
-    async fn hold_all(&self, map: &ShardMap, ring: RingId, group: &Group) {
-        if !self.has_current_holds(group).await {
-            return;
-        }
-        let stop = |keyspace: u32| Hold { keyspace, version: 0, keep_ms: KEEP_MS_MAX };
-        let (mut holds, read_at) = group.holds_with_read_at();
-        holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
-        holds.retain(|hold| !is_only_for_scans(hold));
-        for id in map.ring(ring).keyspaces().map(|keyspace| keyspace.id.0) {
-            let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
-            if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
-                holds.push(stop(id));
-            }
-        }
-        holds.sort_by_key(|hold| hold.keyspace);
-        self.replicate(group, holds, read_at).await;
-    }
-
-    async fn update(&self, group: &Group, subscribed: Vec<Hold>, need: &Need, read_at: u64) {
-        if !self.has_current_holds(group).await {
-            return;
-        }
-        let Ok(map) = self.peers.router().current_map() else { return };
-        let logged: Vec<u32> = logged_keyspaces(&map, group).collect();
-        let mut holds = need.add_to(subscribed, &group.holds(), &logged);
-        holds.retain(|hold| group.settings_revision(hold.keyspace) != REVISION_DELETED);
-        self.replicate(group, holds, read_at).await;
-    }
-
-    /// Returns whether a replica has applied all earlier holds. A new leader may still be applying
-    /// its log, and would drop those that it has not seen.
-    async fn has_current_holds(&self, group: &Group) -> bool {
-        !self.peers.leader.holds.inherits(group.shard(), self.peers.router().now_ms())
-            || group.read(Instant::now() + STEP_TIMEOUT, |_| ()).await.is_ok()
-    }
-
-    /// Sets a shard's holds to those given, and those of scans and watches.
-    async fn replicate(&self, group: &Group, holds: Vec<Hold>, read_at: u64) {
-        let (router, shard, held) = (self.peers.router(), group.shard(), group.holds());
-        let Ok(map) = router.current_map() else { return };
-        let history_ms = |keyspace: u32| {
-            let is_deleted = group.settings_revision(keyspace) == REVISION_DELETED;
-            watchable_history_ms(&map, keyspace).filter(|_| !is_deleted)
-        };
-        let watches = &self.peers.leader.holds;
-        if watches.inherits(shard, router.now_ms()) {
-            self.peers.holds.scans.inherit(shard, &held, router.now_ms());
-        }
-        let mut holds = self.peers.holds.scans.add_to(holds, shard, router.now_ms());
-        holds.retain(|hold| {
-            !is_for_scans(hold) || group.settings_revision(hold.keyspace) != REVISION_DELETED
-        });
-        let mut holds = watches.add_to(holds, (shard, &held), history_ms, router.now_ms());
-        // Further ones would always seem to be missing. The first is a marker, which keeps no data.
-        holds.drain(..holds.len().saturating_sub(holds_max(map.active_version())));
-        if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
-            return;
-        }
-        if let Err(error) = group.set_holds(read_at, holds).await {
-            tracing::debug!(%shard, %error, "cannot update the holds of subscriptions and watches");
-        }
     }
 
     fn leads(&self, shard: ShardId) -> bool {
@@ -663,14 +473,6 @@ fn of_ring(map: &ShardMap, ring: RingId) -> String {
     }
 }
 
-/// Returns the keyspaces whose changes a shard logs.
-fn logged_keyspaces(map: &ShardMap, group: &Group) -> impl Iterator<Item = u32> {
-    let keyspaces = rings::of_group(group).into_iter().flat_map(|ring| map.ring(ring).keyspaces());
-    keyspaces.map(|keyspace| keyspace.id.0).filter(|id| {
-        watchable_history_ms(map, *id).is_some() && group.settings_revision(*id) != REVISION_DELETED
-    })
-}
-
 fn holds_of(map: &ShardMap, ring: RingId, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
     let cursors = subscriptions.iter().filter_map(|subscription| {
         let keyspace = held_id(map, ring, &subscription.settings)?.0;
@@ -713,18 +515,6 @@ fn combine(cursors: impl IntoIterator<Item = Hold>, now: u64) -> Vec<Hold> {
     holds.into_values().take(SUBSCRIPTIONS_MAX).collect()
 }
 
-/// Returns whether a shard needs the `wanted` holds. One that only rises can wait until the GC
-/// threshold has reached the old one, so an idle shard gets no entries.
-fn needs_entry(held: &[Hold], wanted: &[Hold], threshold: impl Fn(u32) -> u64) -> bool {
-    let differs = |new: &Hold| {
-        held.iter().find(|old| old.keyspace == new.keyspace).is_none_or(|old| {
-            let releases = new.version > old.version && threshold(old.keyspace) >= old.version;
-            new.keep_ms != old.keep_ms || new.version < old.version || releases
-        })
-    };
-    held.len() != wanted.len() || wanted.iter().any(differs)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -741,17 +531,5 @@ mod tests {
     fn each_cursor_holds_only_as_long_as_its_own_keep() {
         let cursors = [hold(2, 100, 50), hold(2, 980, 500), hold(1, 5_000, u64::MAX)];
         assert_eq!(combine(cursors, at(1_000)), [hold(1, 1_000, KEEP_MS_MAX), hold(2, 950, 500)]);
-    }
-
-    #[test]
-    fn an_entry_is_needed_to_hold_more_or_to_free_the_threshold() {
-        let needs = |wanted: &[Hold], threshold_ms| {
-            needs_entry(&[hold(1, 100, 50)], wanted, |_| at(threshold_ms))
-        };
-        assert!(!needs(&[hold(1, 100, 50)], 100));
-        assert!(!needs(&[hold(1, 200, 50)], 99), "the old hold keeps nothing yet");
-        assert!(needs(&[hold(1, 200, 50)], 100));
-        assert!(needs(&[hold(1, 90, 50)], 0), "a seek");
-        assert!(needs(&[hold(1, 100, 60)], 0) && needs(&[hold(2, 100, 50)], 0) && needs(&[], 0));
     }
 }

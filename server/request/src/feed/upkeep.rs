@@ -36,7 +36,7 @@ pub fn run(
 
 async fn start_logs(leader: &Leader, commits: &Commits) {
     loop {
-        let groups = leader.led_groups();
+        let groups = leader.router.led_groups();
         commits.tend_locks(&groups);
         if leader.check_enabled().is_ok() {
             let deadline = Instant::now() + leader.router.timing().stretch(START_TIMEOUT, 2);

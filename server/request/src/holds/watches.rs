@@ -3,7 +3,7 @@
 //! The first write after an outage moves the group clock, and with it the GC threshold, by the
 //! length of the outage. So the hold must be in place before: a leader keeps one for each keyspace
 //! that polls name, and raises it whenever the threshold has reached it. In an outage nobody raises
-//! it, and the next leader leaves it until the watches have had time to return. `retention`
+//! it, and the next leader leaves it until the watches have had time to return. The `setter`
 //! replicates these holds together with those of subscriptions.
 
 use std::collections::BTreeMap;

@@ -171,13 +171,13 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     roomy.round().await.unwrap();
     nodes.clock.advance(MINUTE * 15);
     let middle = write(&nodes.one, 1, "a").await;
-    full.make_room().await;
+    full.holds.make_room().await;
     assert!(read(&nodes.one, request(1, cursor)).await.is_ok(), "the history has all changes");
     nodes.clock.advance(MINUTE * 15);
     let last = write(&nodes.one, 1, "b").await;
-    roomy.make_room().await;
+    roomy.holds.make_room().await;
     assert!(read(&nodes.one, request(1, cursor)).await.is_ok(), "nobody needs the room");
-    full.make_room().await;
+    full.holds.make_room().await;
     roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, cursor)).await.unwrap_err().reason, Reason::VersionGone);
     let middle = nodes.one.host.group(ShardId(1)).unwrap().threshold(1).max(middle);
@@ -485,7 +485,9 @@ async fn history_waits_for_a_backup_although_a_previous_leader_scanned_later() {
     let cursor = write(&nodes.one, 1, "in a delta").await;
     group.set_holds(cursor, Vec::new()).await.unwrap();
 
-    retention.set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
+    retention
+        .holds
+        .set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
     retention.round_for_backup(DEFAULT_RING_ID).await.unwrap();
     let first = write(&nodes.one, 1, "a").await;
     nodes.clock.advance(MINUTE * 30);
@@ -501,7 +503,9 @@ async fn history_waits_for_a_backup_in_a_keyspace_that_is_newer_than_the_control
         let group = nodes.one.host.group(ShardId(1)).unwrap();
         let before = retention(&nodes.one, false);
         let cursor = write(&nodes.one, 1, "in a delta").await;
-        before.set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
+        before
+            .holds
+            .set_backup_cursor(Arc::new(move |_| ready(Ok::<_, Fault>(Some(cursor))).boxed()));
         before.round_for_backup(DEFAULT_RING_ID).await.unwrap();
         assert!(group.holds().iter().all(|hold| hold.keyspace != 4));
 
@@ -509,11 +513,11 @@ async fn history_waits_for_a_backup_in_a_keyspace_that_is_newer_than_the_control
         // As after a restart, this one has never had an answer.
         let after = retention(&nodes.one, false);
         let cut = |_| ready(Err(Fault::new(Reason::NoQuorum, "the link is cut"))).boxed();
-        after.set_backup_cursor(Arc::new(cut));
+        after.holds.set_backup_cursor(Arc::new(cut));
         for _ in 0..3 {
             match has_rounds {
                 true => after.round().await.unwrap(),
-                false => after.hold_for_watches().await,
+                false => after.holds.hold_for_watches().await,
             }
             nodes.clock.advance(MINUTE * 30);
             write(&nodes.one, 1, "moves the shard's clock").await;

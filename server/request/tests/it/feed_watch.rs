@@ -439,20 +439,20 @@ async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
     let (mut reader, mut written) = (Reader::open(&nodes.two, prefix("k")).await, Vec::new());
     // Its arrival shows that the shard has been polled.
     reader.expect(&[write(&nodes.one, &key, "received").await]).await;
-    retention.hold_for_watches().await;
+    retention.holds.hold_for_watches().await;
     let resolved = reader.resolved;
     drop(reader);
     written.push(write(&nodes.one, &key, "not received").await);
     nodes.clock.advance(Duration::from_secs(3_600));
     written.push(write(&nodes.one, &key, "first after the outage").await);
-    retention.hold_for_watches().await;
+    retention.holds.hold_for_watches().await;
     Reader::open(&nodes.two, after(resolved)).await.expect(&written).await;
 
     // Soon the keyspace has its usual history again.
     let group = nodes.one.host.group(ShardId(1)).unwrap();
     for _ in 0..13 {
         nodes.clock.advance(Duration::from_secs(5));
-        retention.hold_for_watches().await;
+        retention.holds.hold_for_watches().await;
     }
     assert!(group.threshold(1) > written[0].1, "{:?}", group.holds());
     nodes.stop().await;

@@ -52,14 +52,11 @@ pub(super) struct Rounds {
     /// That keyspace and the version of its last scan, if the scan found no subscription.
     pub(super) empty_at: Mutex<Option<(KeyspaceId, u64)>>,
     pub(super) shared: SharedRead,
-    /// Held during a round, so that one from before a backup's creation cannot undo a later one.
-    pub(super) running: tokio::sync::Mutex<()>,
 }
 
 impl Rounds {
     pub(super) fn new(ring: RingId) -> Rounds {
-        let (report, stalls, stalled_for, was_absent, empty_at, shared, running) =
-            Default::default();
-        Rounds { ring, report, stalls, stalled_for, was_absent, empty_at, shared, running }
+        let (report, stalls, stalled_for, was_absent, empty_at, shared) = Default::default();
+        Rounds { ring, report, stalls, stalled_for, was_absent, empty_at, shared }
     }
 }
