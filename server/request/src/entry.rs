@@ -27,12 +27,13 @@ use parking_lot::Mutex;
 
 use crate::admission::{Reservation, too_many_requests};
 use crate::call::context::RequestContext;
+use crate::call::error::mismatched;
 use crate::call::fields::is_wait;
 use crate::call::{Call, CallResult};
 use crate::commit::step::is_cleanup;
 use crate::dispatch::Features;
 use crate::route::Router;
-use checks::{Keyspaces, check_call, keyspace_of};
+use checks::{Keyspaces, check_call};
 use pass::Pass;
 
 /// Takes the results of a run that are ready together. Their bytes count against the node's budget
@@ -69,15 +70,18 @@ impl Door {
         self.enter(Some(rights), run, respond).await;
     }
 
-    /// Checks only that the caller's grants would allow an operation within one keyspace.
-    pub async fn authorize(
-        &self,
-        rights: &Rights,
-        operation: &Operation,
-        ctx: &RequestContext,
-    ) -> Result<(), Fault> {
-        let keyspace = keyspace_of(self.router(), rights, operation, ctx).await?;
-        keyspace.map_or(Ok(()), |keyspace| grants::check_grants(rights, operation, keyspace))
+    /// Admits and charges a call without serving it, before the caller's node does work to prepare it.
+    pub async fn check(&self, rights: &Rights, call: Call) -> Result<(), Fault> {
+        self.admit_alone(rights, call).await.map(drop)
+    }
+
+    /// Admits a call that is neither served nor audited here. Returns it with its keyspace.
+    async fn admit_alone(&self, rights: &Rights, call: Call) -> Result<(Call, u32), Fault> {
+        let (mut pass, mut run) = (Pass::new(self.router().admission(), Some(rights)), vec![call]);
+        pass.skips_audit = true;
+        self.admit(&mut pass, &mut run).await?;
+        pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
+        run.pop().zip(pass.keyspace).ok_or_else(mismatched)
     }
 
     async fn serve_lone(&self, rights: Option<&Rights>, call: Call) -> Result<Answer, Fault> {

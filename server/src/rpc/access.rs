@@ -209,6 +209,7 @@ impl AccessApi {
     /// Deletes dead letters of an erased prefix from `start` on. Returns where to continue, which is
     /// empty at the end.
     async fn erase_letters(&self, name: &str, prefix: &[u8], start: Bytes) -> Result<Bytes, Fault> {
+        let _permit = self.router.admission().admit(0)?;
         if start.is_empty() {
             self.router.refresh(Instant::now() + CONTROLLER_TIMEOUT).await;
         }

@@ -191,7 +191,7 @@ impl QueueCall<'_> {
             })
         };
         let rights = self.caller.rights()?;
-        door.authorize(&rights, &put(task.clone()), &self.ctx).await?;
+        door.check(&rights, Call::lone(put(task.clone()), self.ctx)).await?;
         let created = QueueKey::Created.encode(queue);
         if door.features().queues.find_queue(keyspace, queue, self.ctx).await? != created {
             // The push reports what refuses writes.

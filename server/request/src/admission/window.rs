@@ -110,11 +110,11 @@ impl Window {
         // If timers are late with few requests ahead of them, requests are not the cause.
         let finished_in = |time: Duration| (self.finished_per_second * time.as_secs_f64()) as usize;
         let delays_timers = load.late >= DELAY_MAX / 2 && finished_in(load.late) > REQUESTS_MIN;
+        let timely = finished_in(DELAY_MAX / 2).max(REQUESTS_MIN) / load.recent_callers.max(1);
         if delays_timers && is_endangered {
-            let timely = finished_in(DELAY_MAX / 2).max(REQUESTS_MIN);
-            self.size = (timely / load.recent_callers.max(1)).clamp(1, self.size);
+            self.size = timely.clamp(1, grown);
         } else if self.busy_ticks == 0 || has_room || grown <= share {
-            self.size = if delays_timers { self.size } else { grown };
+            self.size = if delays_timers { timely.clamp(self.size, grown) } else { grown };
         } else if load.demand > capacity {
             self.size = share.clamp(1, self.size);
         }
@@ -241,10 +241,14 @@ mod tests {
 
     #[test]
     fn a_pipeline_regains_its_share_beside_requests_without_a_window() {
-        let mut window = Window::new(SIZE_MAX, 4_096);
-        assert_eq!(window.follow(load(20, 0, 1_000, 100)).size, 1);
-        let size = (0..30).fold(0, |_, _| window.follow(load(20, 0, 200, 1)).size);
-        assert!((100..=REQUESTS_MIN).contains(&size), "{size}");
+        for (late_ms, finished, share) in
+            [(20, 0, REQUESTS_MIN), (60, 3_000, SIZE_MAX), (150, 3_000, SIZE_MAX)]
+        {
+            let mut window = Window::new(SIZE_MAX, 4_096);
+            assert_eq!(window.follow(load(20, 0, 1_000, 100)).size, 1);
+            let size = (0..40).fold(0, |_, _| window.follow(load(late_ms, finished, 200, 1)).size);
+            assert!((share * 3 / 4..=share).contains(&size), "{size} at {late_ms} ms");
+        }
     }
 
     #[test]

@@ -54,9 +54,10 @@ pub enum Origin {
 pub enum Priority {
     /// Its caller has more in flight than the window allows.
     Low,
-    /// A plain gRPC call within its window, or the excess of a pipeline that has yet to learn of it.
+    /// A plain gRPC call within its window, a forwarded get or write, or the excess of a pipeline that
+    /// has yet to learn of its window.
     Normal,
-    /// An operation within its pipeline's window, or one in which another node has invested.
+    /// An operation within its pipeline's window, or a part of work that a node has begun.
     High,
 }
 

@@ -68,7 +68,7 @@ impl Keyspaces {
 }
 
 /// Returns the id of an operation's keyspace, if it has one.
-pub(super) async fn keyspace_of(
+async fn keyspace_of(
     router: &Router,
     rights: &Rights,
     operation: &Operation,

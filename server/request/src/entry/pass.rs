@@ -21,8 +21,8 @@ pub(super) struct Pass<'a> {
     pub(super) admission: &'a Arc<Admission>,
     /// `None` for a peer.
     pub(super) rights: Option<&'a Rights>,
-    /// Whether the run opens a stream, whose guard audits it instead.
-    pub(super) is_stream: bool,
+    /// Whether the run is audited later: by its stream's guard, or when it enters again.
+    pub(super) skips_audit: bool,
     pub(super) refused: Vec<CallResult>,
     pub(super) keyspace: Option<u32>,
     is_write: bool,
@@ -34,14 +34,14 @@ pub(super) struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub(super) fn new(admission: &'a Arc<Admission>, rights: Option<&'a Rights>) -> Pass<'a> {
-        let (is_stream, refused, keyspace, is_write, audits, permit, turn) = Default::default();
-        Pass { admission, rights, is_stream, refused, keyspace, is_write, audits, permit, turn }
+        let (skips_audit, refused, keyspace, is_write, audits, permit, turn) = Default::default();
+        Pass { admission, rights, skips_audit, refused, keyspace, is_write, audits, permit, turn }
     }
 
     /// Notes a call that has passed its checks. Whatever becomes of it is audited from here on.
     pub(super) fn accept(&mut self, call: &Call, keyspaces: &Keyspaces) {
         (self.keyspace, self.is_write) = (keyspaces.first, is_write(&call.operation));
-        let Some(rights) = self.rights.filter(|_| !self.is_stream) else { return };
+        let Some(rights) = self.rights.filter(|_| !self.skips_audit) else { return };
         for (part, keyspace) in keyspaces.parts(&call.operation) {
             if is_audited(rights, part, keyspace) {
                 self.audits.push((call.index, PendingAudit::new(rights, part)));

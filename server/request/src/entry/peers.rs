@@ -3,13 +3,15 @@
 use bytes::Bytes;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1;
-use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_request::Operation::{
+    BatchGet, Commit, Delete, Get, Put, Step, Write,
+};
 use futures_util::future::BoxFuture;
 use prost::Message;
 
 use super::Door;
 use crate::call::Call;
-use crate::call::context::RequestContext;
+use crate::call::context::{Priority, RequestContext};
 use crate::call::response::to_pipeline;
 use crate::commit::{step, step_list};
 use crate::feed::peers::FeedPeers;
@@ -36,8 +38,13 @@ impl Door {
             let (id, keyspace_id) = (request.id, request.keyspace_id);
             let mut ctx =
                 RequestContext { keyspace_id, ..RequestContext::forwarded(request.timeout_ms) };
-            if let Some(Operation::Step(_)) = request.operation {
-                ctx = step::forwarded(ctx, request.timeout_ms);
+            match request.operation {
+                Some(Step(_)) => ctx = step::forwarded(ctx, request.timeout_ms),
+                // No window of this node holds these back, so they must not outrank its own callers.
+                Some(Get(_) | BatchGet(_) | Put(_) | Delete(_) | Write(_) | Commit(_)) => {
+                    ctx.priority = Priority::Normal
+                }
+                _ => {}
             }
             let result = match Call::unpack(0, request, ctx) {
                 Ok(call) => door.serve_lone(None, call).await,

@@ -12,10 +12,8 @@ use coracle_server_security::limit::Turn;
 use super::Door;
 use super::audit::{audit, is_audited};
 use super::grants::{check_grants, keyspace_name};
-use super::pass::Pass;
 use crate::call::Call;
 use crate::call::context::RequestContext;
-use crate::call::error::mismatched;
 
 /// Longest pause of a stream that is over its rate limit. After a longer silence a client would
 /// take the node for dead, so the stream ends with `RATE_LIMITED`, and its token resumes it.
@@ -36,12 +34,7 @@ impl Door {
     /// Admits the request that opens a stream. It counts as load only until it is admitted.
     pub async fn open_stream(&self, caller: Caller, call: Call) -> Result<StreamGuard, Fault> {
         let rights = caller.rights()?;
-        let (mut pass, mut run) = (Pass::new(self.router().admission(), Some(&rights)), vec![call]);
-        pass.is_stream = true;
-        self.admit(&mut pass, &mut run).await?;
-        pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
-        let (Call { operation, ctx, .. }, keyspace) =
-            run.pop().zip(pass.keyspace).ok_or_else(mismatched)?;
+        let (Call { operation, ctx, .. }, keyspace) = self.admit_alone(&rights, call).await?;
         let guard = StreamGuard { caller, operation, keyspace, was_audited: false.into(), ctx };
         guard.audit_once(&rights);
         Ok(guard)

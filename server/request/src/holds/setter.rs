@@ -83,7 +83,12 @@ impl HoldSetter {
     /// Locks a ring's holds for a round, so that one from before a backup's creation cannot undo a
     /// later one.
     pub(crate) async fn lock(&self, ring: RingId) -> OwnedMutexGuard<()> {
-        let lock = self.locks.lock().entry(ring).or_default().clone();
+        let lock = {
+            let mut locks = self.locks.lock();
+            // The ring of an unused lock may be gone.
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.entry(ring).or_default().clone()
+        };
         lock.lock_owned().await
     }
 
