@@ -1,6 +1,6 @@
 //! Admits every operation on keys, whichever way it came: as a plain call, in a pipeline, as the
-//! start of a `stream`, or from one of the node's `peers`. Snapshots and administrative acts, such as
-//! imports, name no keys to check. Their services check the caller, and take a permit themselves.
+//! start of a `stream`, or from one of the node's `peers`. Snapshots and imports are `keyless`: they
+//! need no grant on keys, but share the same limits and capacity.
 //!
 //! Requests enter in **runs**: the gets, or the writes within one entity, that one message of a
 //! pipeline has for one shard and keyspace (see [`runs`]). Any other request is a run of one.
@@ -13,6 +13,7 @@ mod audit;
 mod pass;
 pub mod stream;
 mod peers;
+mod keyless;
 
 use std::sync::Arc;
 
@@ -26,12 +27,13 @@ use parking_lot::Mutex;
 
 use crate::admission::{Reservation, too_many_requests};
 use crate::call::context::RequestContext;
+use crate::call::error::mismatched;
 use crate::call::fields::is_wait;
 use crate::call::{Call, CallResult};
 use crate::commit::step::is_cleanup;
 use crate::dispatch::Features;
 use crate::route::Router;
-use checks::{Keyspaces, check_call, keyspace_of};
+use checks::{Keyspaces, check_call};
 use pass::Pass;
 
 /// Takes the results of a run that are ready together. Their bytes count against the node's budget
@@ -68,15 +70,21 @@ impl Door {
         self.enter(Some(rights), run, respond).await;
     }
 
-    /// Checks only that the caller's grants would allow an operation within one keyspace.
-    pub async fn authorize(
-        &self,
-        rights: &Rights,
-        operation: &Operation,
-        ctx: &RequestContext,
-    ) -> Result<(), Fault> {
-        let keyspace = keyspace_of(self.router(), rights, operation, ctx).await?;
-        keyspace.map_or(Ok(()), |keyspace| grants::check_grants(rights, operation, keyspace))
+    /// Admits and charges a call without serving it, before the caller's node does work to prepare it.
+    pub async fn check(&self, rights: &Rights, call: Call) -> Result<(), Fault> {
+        self.admit_alone(rights, call).await.map(drop)
+    }
+
+    /// Admits a call that is neither served nor audited here. Returns it as its grants see it, with
+    /// its keyspace.
+    async fn admit_alone(&self, rights: &Rights, call: Call) -> Result<(Call, u32), Fault> {
+        let (mut pass, mut run) = (Pass::new(self.router().admission(), Some(rights)), vec![call]);
+        pass.skips_audit = true;
+        self.admit(&mut pass, &mut run).await?;
+        pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
+        let (mut call, keyspace) = run.pop().zip(pass.keyspace).ok_or_else(mismatched)?;
+        call.operation = pass.scan.take().map_or(call.operation, |scan| *scan);
+        Ok((call, keyspace))
     }
 
     async fn serve_lone(&self, rights: Option<&Rights>, call: Call) -> Result<Answer, Fault> {

@@ -22,8 +22,8 @@ pub(super) struct Pass<'a> {
     pub(super) admission: &'a Arc<Admission>,
     /// `None` for a peer.
     pub(super) rights: Option<&'a Rights>,
-    /// Whether the run opens a stream, whose guard audits it instead.
-    pub(super) is_stream: bool,
+    /// Whether the run is audited later: by its stream's guard, or when it enters again.
+    pub(super) skips_audit: bool,
     pub(super) refused: Vec<CallResult>,
     pub(super) keyspace: Option<u32>,
     /// See [`Keyspaces::scan`].
@@ -37,11 +37,11 @@ pub(super) struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub(super) fn new(admission: &'a Arc<Admission>, rights: Option<&'a Rights>) -> Pass<'a> {
-        let (is_stream, refused, keyspace, is_write, audits, permit, turn) = Default::default();
+        let (skips_audit, refused, keyspace, is_write, audits, permit, turn) = Default::default();
         Pass {
             admission,
             rights,
-            is_stream,
+            skips_audit,
             refused,
             keyspace,
             scan: None,
@@ -56,7 +56,7 @@ impl<'a> Pass<'a> {
     pub(super) fn accept(&mut self, call: &Call, keyspaces: &Keyspaces) {
         (self.keyspace, self.is_write) = (keyspaces.first, is_write(&call.operation));
         self.scan.clone_from(&keyspaces.scan);
-        let Some(rights) = self.rights.filter(|_| !self.is_stream) else { return };
+        let Some(rights) = self.rights.filter(|_| !self.skips_audit) else { return };
         for (part, keyspace) in keyspaces.parts(&call.operation) {
             if is_audited(rights, part, keyspace) {
                 self.audits.push((call.index, PendingAudit::new(rights, part)));

@@ -38,7 +38,7 @@ pub fn run(
 
 async fn start_logs(leader: &Leader, commits: &Commits, backfills: &Arc<Backfills>) {
     loop {
-        let groups = leader.led_groups();
+        let groups = leader.router.led_groups();
         commits.tend_locks(&groups);
         backfills.tend(&groups);
         if leader.check_enabled().is_ok() {
