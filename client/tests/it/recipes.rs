@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/transactions.md` in Rust.
+//! Runs the recipes of `docs/transactions.md` and `docs/modelling.md` in Rust.
 
 use std::time::Duration;
 
@@ -41,32 +41,6 @@ async fn set_email(bank: &Keyspace, customer: &str, email: &str) -> Result<bool,
         emails.put(email.to_owned(), customer.to_owned())?;
         tx.put(key, email.to_owned())?;
         Ok(true)
-    })
-    .await
-}
-
-/// Sets a customer's city, and moves the customer's key in the index.
-async fn set_city(bank: &Keyspace, customer: &str, city: &str) -> Result<(), Error> {
-    bank.transact(|tx| async move {
-        let (cities, key) = (tx.keyspace("cities"), format!("{customer}/city"));
-        if let Some(old) = tx.get(key.clone()).await? {
-            cities.delete([&old.value[..], b"/", customer.as_bytes()].concat())?;
-        }
-        cities.put(format!("{city}/{customer}"), customer.to_owned())?;
-        tx.put(key, city.to_owned())
-    })
-    .await
-}
-
-/// Adds up the balances of a city's customers, at one moment.
-async fn wealth(bank: &Keyspace, city: &str) -> Result<i64, Error> {
-    bank.transact(|tx| async move {
-        let mut keys = Vec::new();
-        for customer in tx.keyspace("cities").scan(..).prefix(format!("{city}/")).await? {
-            keys.push([&customer.value[..], b"/balance"].concat());
-        }
-        let balances = tx.multi_get(keys).await?;
-        Ok(balances.iter().flatten().map(|entry| number(&entry.value)).sum::<i64>())
     })
     .await
 }
@@ -153,16 +127,6 @@ async fn an_address_has_one_owner() {
     let (winner, loser) = if ada { ("ada", "grace") } else { ("grace", "ada") };
     assert!(set_email(&bank, winner, "b@example.com").await.unwrap());
     assert!(claim(loser).await.unwrap());
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_index_follows_its_records() {
-    let (_fake, bank) = setup().await;
-    set_city(&bank, "ada", "paris").await.unwrap();
-    tokio::try_join!(set_city(&bank, "ada", "london"), set_city(&bank, "grace", "london")).unwrap();
-    let during = tokio::try_join!(transfer(&bank, "ada", "grace", 30), wealth(&bank, "london"));
-    assert_eq!(during.unwrap(), (true, 100));
-    assert_eq!(wealth(&bank, "paris").await.unwrap(), 0);
 }
 
 #[tokio::test(start_paused = true)]

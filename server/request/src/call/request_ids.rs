@@ -66,8 +66,8 @@ pub(crate) fn required_id(id: Option<&v1::RequestId>) -> Result<command::Request
 
 /// Builds the error for a write that needs a request id.
 pub(crate) fn missing_request_id() -> Fault {
-    let message = "increments, conditional writes, pushes and takes need a request id, or a \
-                   retry could apply them twice or misreport them: set request_id to a random \
+    let message = "increments, appends, conditional writes, pushes and takes need a request id, \
+                   or a retry could apply them twice or misreport them: set request_id to a random \
                    client, sequence 1, lowest_unanswered 1, and the server_time_ms of GetMap as birth";
     Fault::invalid("request_id", message)
 }
