@@ -24,6 +24,10 @@ export async function mistakes(): Promise<void> {
   kv.index("a").scan(entry?.text);
   // @ts-expect-error So may a bound.
   await kv.index("a").list("b", { limit: 1, gt: entry?.text });
+  // @ts-expect-error A scan takes its options through `with`.
+  kv.index("a").scan("b", { reverse: true });
+  // @ts-expect-error A page of the whole index needs `listAll`.
+  await kv.index("a").list({ limit: 1 });
   // @ts-expect-error A list needs a limit.
   await kv.index("a").list("b");
   // @ts-expect-error An append needs a counter.

@@ -52,8 +52,8 @@ export async function log(orders: Keyspace, id: number, user: string): Promise<s
   const options = { counter, expiresAtMs: (await orders.get(key(id, "state")))?.expiresAtMs };
   await orders.append(key(id, "event", ""), JSON.stringify({ user, at: Date.now() }), options);
   const keys: string[] = [];
-  const index = (await orders.snapshot()).index("by-user");
-  for await (const item of index.scan(user, { reverse: true, limit: 9 })) keys.push(item.key);
+  const events = (await orders.snapshot()).index("by-user").scan(user);
+  for await (const item of events.with({ reverse: true, limit: 9 })) keys.push(item.key);
   return keys;
 }
 

@@ -108,6 +108,12 @@ function fieldValue(value, name) {
         "out to match every value",
     );
   }
+  if (Object.prototype.toString.call(value) === "[object Object]") {
+    throw invalid(
+      `${name} is an object, which no field can be: options go in scan(value).with(options), ` +
+        "list(value, options), scanAll(options) or listAll(options)",
+    );
+  }
   const advice = Array.isArray(value)
     ? "pass one argument for each field, and make one query for each alternative"
     : "pass it in the form that the keys' JSON has";

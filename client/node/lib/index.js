@@ -15,6 +15,7 @@ const { AppendNumber, Transaction } = require("./transaction.js");
 
 /** @typedef {import("./errors.js").ErrorKind} ErrorKind */
 /** @typedef {import("./errors.js").Outcome} Outcome */
+/** @typedef {import("./indexes.js").QueryScan} QueryScan */
 /** @typedef {import("./operations.js").Operation} Operation */
 /** @typedef {import("./options.js").CallOptions} CallOptions */
 /** @typedef {import("./options.js").ClientOptions} ClientOptions */

@@ -7,6 +7,7 @@ const { mailbox } = require("./mailbox.js");
 /**
  * Joins parts with "/". A number gets 20 digits as in `append`, so that keys sort by it. Text is
  * escaped, so that it stays one part. An empty last part gives a prefix: `key("general", "")`.
+ * End every prefix so, because `key("user", name)` also begins the keys of longer names.
  * @overload
  * @param {...(string | number | bigint)} parts Numbers are integers from 0 to 2⁶⁴ − 1.
  * @returns {string}

@@ -41,12 +41,16 @@ const CASES = {
     const other = ["z/m", '{"author": "bob", "at": 4}'];
     await store(kv, [...names.map((name, at) => [name, body(at)]), other]);
     const index = kv.index("by-author");
-    assert.deepEqual(await keys(index.scan("ada", { pageBytes: 16_384 })), names);
-    assert.deepEqual(await keys(index.scan("ada", { gt: 2, lte: 4 })), names.slice(3, 5));
-    assert.deepEqual(await keys(index.scan("ada", { gte: 2, lt: 4n })), names.slice(2, 4));
-    assert.deepEqual(await keys(index.scan({ gt: "ada" })), ["z/m"]);
+    assert.deepEqual(await keys(index.scan("ada").with({ pageBytes: 16_384 })), names);
+    assert.deepEqual(await keys(index.scan("ada").with({ gt: 2, lte: 4 })), names.slice(3, 5));
+    assert.deepEqual(await keys(index.scan("ada").with({ gte: 2, lt: 4n })), names.slice(2, 4));
+    const ada = index.scan("ada");
+    assert.deepEqual(await keys(ada.with({ reverse: true, limit: 1 })), names.slice(9));
+    assert.deepEqual([await keys(ada.with({})), await keys(ada)], [names, names]);
+    assert.deepEqual(await keys(index.scanAll({ gt: "ada" })), ["z/m"]);
+    assert.deepEqual(await keys((await index.listAll({ limit: 1, reverse: true })).items), ["z/m"]);
     assert.deepEqual(await keys(index.scan(Buffer.from("bob"), 4)), ["z/m"]);
-    assert.equal((await keys(index.scan())).length, 11);
+    assert.equal((await keys(index.scanAll())).length, 11);
     for (const reverse of [false, true]) {
       const first = await index.list("ada", { limit: 6, reverse, cursor: null });
       const second = await index.list("ada", { limit: 6, reverse, cursor: first.cursor });
@@ -58,6 +62,27 @@ const CASES = {
     assert.deepEqual(await keys(before.scan("bob")), ["z/m"]);
     assert.deepEqual(await keys(index.scan("bob")), []);
     assert.equal((await before.list("bob", { limit: 1 })).items[0].json().at, 4);
+  },
+
+  async "no value from a request widens a query"(kv) {
+    await kv.put("a/m", '{"team": "acme", "author": "ada"}');
+    await kv.createIndex("i", ["$.team", "$.author"]);
+    const [index, limit] = [kv.index("i"), 9];
+    const queries = [
+      async (value) => keys(index.scan(value)),
+      async (value) => keys(index.scan("acme", value)),
+      async (value) => keys(index.scan(value).with({ limit })),
+      async (value) => keys((await index.list(value, { limit })).items),
+      async (value) => keys((await index.list("acme", value, { limit })).items),
+    ];
+    const objects = [{}, { gte: "" }, { reverse: true }, { limit }, { decimal: "1" }];
+    for (const query of queries) {
+      for (const value of [...objects, null, [], ["acme"], Infinity]) {
+        await assert.rejects(query(value), INVALID, `${query}`);
+      }
+      for (const value of ["", 0, false, true]) assert.deepEqual(await query(value), []);
+    }
+    for (const value of objects) await assert.rejects(index.list(value), INVALID);
   },
 
   async "values keep their kind and all their digits"(kv) {
@@ -166,18 +191,23 @@ test("mistakes say what to do", async (t) => {
       [async () => index.scan(value), /value 1 .* is in no index/],
       [async () => index.scan("a", value), /value 2 .* is in no index/],
       [() => index.list(value, { limit: 1 }), /value 1 .* is in no index/],
-      [() => index.list({ limit: 1, gte: value }), /gte is .* leave it out/],
+      [() => index.listAll({ limit: 1, gte: value }), /gte is .* leave it out/],
     ]),
-    ...[NaN, Infinity, new Date(), {}].map((it) => [() => index.list(it, { limit: 1 }), /JSON/]),
+    ...[NaN, Infinity, new Date()].map((it) => [() => index.list(it, { limit: 1 }), /JSON/]),
     [async () => index.scan(["a"]), /one argument for each/],
-    [async () => index.scan({}), /empty object/],
-    [async () => index.scan({ id: 7 }), /unknown option id/],
-    [async () => index.scan({ lt: 1, lte: 1 }), /exclude each other/],
-    [() => index.list("a"), /options must be an object/],
+    [async () => index.scan("a", { reverse: true }), /value 2 .* scan\(value\)\.with/],
+    [async () => index.scan(), /scanAll/],
+    [() => index.list({ limit: 1 }), /listAll/],
+    [async () => index.scan("a").with({ id: 7 }), /unknown option id/],
+    [async () => index.scanAll({ lt: 1, lte: 1 }), /exclude each other/],
+    [() => index.list("a"), /needs options/],
+    [() => index.list("a", "b"), /options must be an object/],
     [() => index.list("a", {}), /limit/],
     [() => kv.createIndex("i", "$.a"), /an array/],
     [() => kv.transact((tx) => tx.index("i")), /snapshot/],
+    [() => kv.transact((tx) => tx.increment("a", { keyspace: "default" })), /follow an amount/],
     [() => kv.append("a/", "v"), /option counter/],
+    [() => kv.append("a/", { counter: "a/n" }), /the value must be/],
     ...[0, 4e9, NaN, new Date(NaN), "2099-01-01"].map((expiresAtMs) => [
       () => kv.put("a", "v", { expiresAtMs }),
       /milliseconds since 1970/,
@@ -185,7 +215,10 @@ test("mistakes say what to do", async (t) => {
     [() => kv.put("a", "v", { expiresAtMs: 1e13, ttlMs: 1 }), /exclude each other/],
     [() => kv.touch("a", 1, { expiresAtMs: 1e13 }), /exclude each other/],
     [() => kv.increment("a", { expiresAtMs: 1e13, keepTtl: false }), /clear it/],
-    ...[true, undefined, 2 ** 53, ["a"]].map((part) => [async () => key("a", part), /part 2/]),
+    ...[true, undefined, null, 2 ** 53, [], ["a"], { decimal: "1" }].map((part) => [
+      async () => key("a", part),
+      /part 2/,
+    ]),
   ];
   for (const [call, message] of mistakes)
     await assert.rejects(call, { ...INVALID, message }, `${call}`);
