@@ -224,6 +224,13 @@ impl GroupState {
         }))
     }
 
+    /// Stores the rules that find the keys outside a shrinking arc. Those of the shard map lack a
+    /// deleted keyspace, whose index entries the steps go on to delete only inside the arc.
+    pub(crate) fn add_rules_for_smaller_arc(&mut self, of_map: &EntityRules) {
+        self.lineage.add_rules(&self.indexes.rules());
+        self.lineage.add_rules(of_map);
+    }
+
     /// Returns whether the group is frozen for a merge and serves nothing.
     pub(crate) fn is_frozen(&self) -> bool {
         self.merge.frozen.is_some()

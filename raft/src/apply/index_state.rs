@@ -6,14 +6,18 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::index::Index;
-use coracle_storage::state::{IndexedBatch, Kind, View, key};
+use coracle_storage::state::{IndexedBatch, Kind, MetaName, View, key};
 use coracle_storage_env::Mutant;
 
 use super::reply::ApplyError;
+use crate::command::entity_rules::EntityRules;
 use crate::command::index::{get_definition, put_definition};
 use crate::command::transaction_bytes::{decode_record, encode_record};
 use crate::command::{IndexSet, KeyHashing, put_bytes};
 use crate::wire::{Malformed, Reader};
+
+/// The record [`MetaName::HAS_HAD_INDEXES`], which holds only its format version.
+const HAS_HAD_INDEXES: &[u8] = &[1];
 
 const PHASE_CLEARING: u8 = 1;
 const PHASE_FILLING: u8 = 2;
@@ -108,9 +112,14 @@ impl Indexes {
         keyspace: u32,
         key: &'a [u8],
     ) -> impl Iterator<Item = &'a Index> + Clone {
+        self.of_keyspace(keyspace).filter(move |index| index.selects(key))
+    }
+
+    /// Returns the indexes whose entries the writes into a keyspace keep current.
+    pub fn of_keyspace(&self, keyspace: u32) -> impl Iterator<Item = &Index> + Clone {
         let states = self.of(keyspace).into_iter().flat_map(|indexes| indexes.by_id.values());
         let kept = states.filter(|state| !matches!(state.phase, Phase::Clearing(_)));
-        kept.filter_map(|state| state.definition.as_deref()).filter(move |index| index.selects(key))
+        kept.filter_map(|state| state.definition.as_deref())
     }
 
     /// Returns whether a write of this key reads its old value.
@@ -121,6 +130,13 @@ impl Indexes {
     /// Returns what gives the keys of a keyspace with indexes their positions.
     pub(crate) fn hashing(&self, keyspace: u32) -> Option<KeyHashing> {
         self.of(keyspace).map(|indexes| indexes.hashing)
+    }
+
+    /// Returns the entity rules of the keyspaces with indexes, dropped ones included.
+    pub(super) fn rules(&self) -> EntityRules {
+        let hash_seed = self.iter().next().map_or(0, |(_, it)| it.hashing.hash_seed);
+        let keyspaces = self.iter().map(|(keyspace, it)| (keyspace, it.hashing.rule)).collect();
+        EntityRules { hash_seed, keyspaces }
     }
 
     pub(super) fn state(&self, keyspace: u32, id: u32) -> Option<&IndexState> {
@@ -211,6 +227,9 @@ impl Indexes {
 
     /// Writes the records that have changed.
     pub(super) fn store(&mut self, batch: &mut IndexedBatch) {
+        if !self.changed.is_empty() {
+            batch.put_meta(MetaName::HAS_HAD_INDEXES, Bytes::from_static(HAS_HAD_INDEXES));
+        }
         for keyspace in std::mem::take(&mut self.changed) {
             match self.of(keyspace) {
                 Some(indexes) => {

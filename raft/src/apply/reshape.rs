@@ -61,7 +61,7 @@ pub(super) fn split(
     let version = context.timestamp.max(state.clock + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(version);
-    state.lineage.add_rules(&plan.rules);
+    state.add_rules_for_smaller_arc(&plan.rules);
     let mut child = state.clone();
     let child_descriptor =
         Descriptor { shard: plan.child, ring: descriptor.ring, arc: Some((plan.at, end)), epoch };

@@ -118,8 +118,12 @@ fn add_member(
         *only_adds.entry(&operation.key).or_insert(true) &= amount(operation).is_some() && !is_lost;
     }
     let writes = effects.writes.len() as u32;
+    let names_expiry =
+        part.operations.iter().any(|it| matches!(it.change.lifetime(), Some(Lifetime::Until(_))));
     for (key, (value, lifetime)) in &effects.writes {
-        let is_addition = only_adds[key] && keeps_expiry(batch, lock, key, *lifetime)?;
+        // An absolute expiry that no operation names is the key's own.
+        let is_kept = matches!(lifetime, Lifetime::Until(_)) && !names_expiry;
+        let is_addition = only_adds[key] && (is_kept || keeps_expiry(batch, lock, key, *lifetime)?);
         only_adds.insert(key, is_addition);
         let first = lock.writes.len() as u32;
         let used = uses.entry(key.clone()).or_insert(KeyUse { first, ..KeyUse::default() });

@@ -85,8 +85,10 @@ impl Host {
 
     /// Deletes are known exactly. Values that have expired or were replaced leave no such trace.
     async fn sweep_old_values(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
-        let with_entries = [keyspace, hidden_keyspace(keyspace)];
-        for id in with_entries {
+        let has_entries = group.with_state(move |state| state.has_entries(keyspace)).await?;
+        let mut with_entries = vec![keyspace];
+        with_entries.extend(has_entries.then_some(hidden_keyspace(keyspace)));
+        for id in with_entries.clone() {
             group.with_state(move |state| state.track_deletes(id)).await?;
             if let Some(range) = group.with_state(move |state| state.take_due_deletes(id)).await? {
                 self.sweep_range(group, range).await?;

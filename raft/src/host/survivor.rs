@@ -237,7 +237,7 @@ fn build_store(
                 "its log ends with an arc that lacks a part of the new one",
             ));
         }
-        group.lineage.add_rules(&plan.rules);
+        group.add_rules_for_smaller_arc(&plan.rules);
     }
     group.rebuild(plan.descriptor.clone(), CHILD_START, plan.lost_until_ms);
     let nodes = BTreeMap::from([(plan.replica.0, MemberNode { node: plan.node })]);

@@ -23,6 +23,9 @@ pub(super) const ITEM_BYTES: usize = 64;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Writes per entry; bounds the time to apply it.
 pub(super) const ENTRY_WRITES_MAX: usize = 1_024;
+/// Old values that an entry may read and parse for indexes; only apply knows their sizes. They do
+/// not count as bytes, which would fill the queue and the window with writes that are small.
+const ENTRY_OLD_VALUES_MAX: usize = 256;
 /// Time to its deadline below which a write waits for no batch interval: five of the longest.
 const URGENT_WITHIN: Duration = Duration::from_millis(100);
 
@@ -65,6 +68,8 @@ pub(super) struct PendingWrite {
     /// [`Action::Write`] unless it is a step.
     pub(super) action: Action,
     pub(super) bytes: usize,
+    /// The old values that its apply may read for indexes.
+    pub(super) old_values: usize,
     pub(super) deadline: Instant,
     pub(super) queued: Instant,
     pub(super) sender: WriteSender,
@@ -108,6 +113,8 @@ pub(super) struct Queue {
     /// Queued separately, because most need no entry and should not wait for one.
     pub(super) fix_requests: Vec<FixRequest>,
     pub(super) bytes: usize,
+    /// The sum of [`PendingWrite::old_values`].
+    old_values: usize,
     pub(super) closed: bool,
     /// Number of writes that ends the batching delay; 0 if there is no delay.
     pub(super) batch_target: usize,
@@ -129,6 +136,9 @@ impl Queue {
     /// completes.
     pub(super) fn add(&mut self, item: QueueItem) -> bool {
         let is_urgent = item.is_urgent();
+        if let QueueItem::Write(pending) = &item {
+            self.old_values += pending.old_values;
+        }
         self.items.push_back(item);
         self.items.len() == 1 || is_urgent || self.is_batch_full()
     }
@@ -141,7 +151,9 @@ impl Queue {
     pub(super) fn is_batch_full(&self) -> bool {
         // Internal commands are not batched.
         let is_internal = matches!(self.items.front(), Some(QueueItem::Internal(..)));
-        let is_full = self.items.len() >= self.batch_target || self.bytes >= ENTRY_BYTES_MAX;
+        let is_full = self.items.len() >= self.batch_target
+            || self.bytes >= ENTRY_BYTES_MAX
+            || self.old_values >= ENTRY_OLD_VALUES_MAX;
         self.batch_target > 0 && (is_full || is_internal)
     }
 
@@ -157,6 +169,7 @@ impl Queue {
             match item {
                 QueueItem::Write(pending) => {
                     self.bytes -= pending.bytes;
+                    self.old_values -= pending.old_values;
                     // The caller may have timed out.
                     let _ = pending.sender.send(Err(GroupError::Expired));
                 }
@@ -182,10 +195,10 @@ impl Queue {
 
     fn take_within(&mut self, room: usize) -> Vec<QueueItem> {
         let mut taken = Vec::with_capacity(self.items.len().min(ENTRY_WRITES_MAX));
-        let mut bytes = 0;
+        let (mut bytes, mut old_values) = (0, 0);
         while let Some(item) = self.items.front() {
-            let size = match item {
-                QueueItem::Write(pending) => pending.bytes,
+            let (size, reads) = match item {
+                QueueItem::Write(pending) => (pending.bytes, pending.old_values),
                 // The caller gave up with an unknown outcome and may have issued another command
                 // since.
                 QueueItem::Internal(.., sender) if sender.is_closed() => {
@@ -201,12 +214,16 @@ impl Queue {
                     break;
                 }
             };
-            let full = bytes + size > ENTRY_BYTES_MAX.min(room) || taken.len() == ENTRY_WRITES_MAX;
+            let full = bytes + size > ENTRY_BYTES_MAX.min(room)
+                || old_values + reads > ENTRY_OLD_VALUES_MAX
+                || taken.len() == ENTRY_WRITES_MAX;
             if room == 0 || (full && !taken.is_empty()) {
                 break;
             }
             bytes += size;
             self.bytes -= size;
+            old_values += reads;
+            self.old_values -= reads;
             taken.extend(self.items.pop_front());
         }
         taken
@@ -223,6 +240,10 @@ mod tests {
     }
 
     fn write_within(queue: &mut Queue, timeout: Duration) -> bool {
+        write_reading(queue, timeout, 0)
+    }
+
+    fn write_reading(queue: &mut Queue, timeout: Duration, old_values: usize) -> bool {
         let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 0 };
         let request = Write { id, keyspace: 0, position: 0, epoch: 0, operations: Vec::new() };
         let (bytes, now, sender) = (ITEM_BYTES, Instant::now(), oneshot::channel().0);
@@ -231,6 +252,7 @@ mod tests {
             request,
             action: Action::Write,
             bytes,
+            old_values,
             deadline: now + timeout,
             queued: now,
             sender,
@@ -256,6 +278,17 @@ mod tests {
         assert!(wakes && queue.is_batch_full());
         assert!(write(&mut queue));
         assert_eq!((queue.take().len(), queue.take().len(), queue.bytes), (1, 1, 0));
+    }
+
+    #[test]
+    fn old_values_for_indexes_bound_an_entry() {
+        let mut queue = Queue { batch_target: ENTRY_WRITES_MAX, ..Queue::default() };
+        for old_values in [1_000, 1_000].into_iter().chain([1; ENTRY_OLD_VALUES_MAX + 1]) {
+            write_reading(&mut queue, URGENT_WITHIN, old_values);
+        }
+        let entries = [0; 4].map(|_| (queue.is_batch_full(), queue.take().len()));
+        assert_eq!(entries, [(true, 1), (true, 1), (true, ENTRY_OLD_VALUES_MAX), (false, 1)]);
+        assert_eq!(queue.old_values, 0);
     }
 
     #[test]

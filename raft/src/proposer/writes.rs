@@ -1,5 +1,7 @@
 //! Queues callers' writes and steps, and waits for their results until their deadline.
 
+use std::iter::once;
+
 use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -7,7 +9,8 @@ use tokio::time::Instant;
 
 use super::Proposer;
 use super::queue::{PendingWrite, Queue, QueueItem, WriteReceiver, Written};
-use crate::command::{Action, Command, RequestId, Step, Write};
+use crate::apply::Indexes;
+use crate::command::{Action, Change, Command, Operation, RequestId, Step, Write};
 use crate::error::GroupError;
 
 /// A caller's wait for an attempt. If it ends without an outcome, also by being dropped, the write
@@ -28,7 +31,7 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Written, GroupError> {
         let (id, now) = (request.id, Instant::now());
-        let (write, receiver) = pending(request, now, deadline);
+        let (write, receiver) = pending(request, &self.state.indexes(), now, deadline);
         let admits = |queue: &Queue| self.admits(queue, now);
         self.push_if(write.bytes, admits, |queue| queue.add(QueueItem::Write(write)))?;
         self.waiter(id, receiver).result(deadline).await
@@ -43,7 +46,10 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Written, GroupError> {
         let (id, now, is_cleanup) = (step.write.id, Instant::now(), step.action.is_cleanup());
-        let (mut write, receiver) = pending(step.write, now, propose_by);
+        let indexes = self.state.indexes();
+        let old_values = self.old_values_of_step(&step, &indexes);
+        let (mut write, receiver) = pending(step.write, &indexes, now, propose_by);
+        write.old_values = old_values;
         write.bytes += step.action.weight();
         write.action = step.action;
         // A refused cleanup would keep others waiting, and add to the load.
@@ -59,10 +65,10 @@ impl Proposer {
         requests: Vec<Write>,
         deadline: Instant,
     ) -> Vec<Result<Written, GroupError>> {
-        let now = Instant::now();
+        let (now, indexes) = (Instant::now(), self.state.indexes());
         let prepare = |request: Write| {
             let id = request.id;
-            let (write, receiver) = pending(request, now, deadline);
+            let (write, receiver) = pending(request, &indexes, now, deadline);
             (write, (id, receiver))
         };
         let (writes, receivers): (Vec<PendingWrite>, Vec<(RequestId, WriteReceiver)>) =
@@ -120,6 +126,20 @@ impl Proposer {
         queue.admits(now) || self.state.is_busy()
     }
 
+    /// Like [`old_values`], for a step. Those of a prepare are read by its resolve.
+    fn old_values_of_step(&self, Step { write, action }: &Step, indexes: &Indexes) -> usize {
+        match *action {
+            Action::Prepare { .. } => 0,
+            Action::Resolve { prepared, .. } if indexes.hashing(write.keyspace).is_some() => {
+                let locks = self.state.locks();
+                locks.get(write.entity(), prepared).map_or(0, |lock| {
+                    lock.keys().filter(|key| indexes.covers(write.keyspace, key)).count()
+                })
+            }
+            _ => once(write).chain(action.carried()).map(|it| old_values(it, indexes)).sum(),
+        }
+    }
+
     fn waiter(&self, id: RequestId, receiver: WriteReceiver) -> Waiter<'_> {
         Waiter { proposer: self, id, receiver: Some(receiver) }
     }
@@ -167,9 +187,31 @@ impl Drop for Waiter<'_> {
 }
 
 /// Prepares a write for the queue, and returns it with the receiver of its result.
-fn pending(request: Write, queued: Instant, deadline: Instant) -> (PendingWrite, WriteReceiver) {
+fn pending(
+    request: Write,
+    indexes: &Indexes,
+    queued: Instant,
+    deadline: Instant,
+) -> (PendingWrite, WriteReceiver) {
     let (bytes, (sender, receiver)) = (request.weight(), oneshot::channel());
-    (PendingWrite { request, action: Action::Write, bytes, deadline, queued, sender }, receiver)
+    let (action, old_values) = (Action::Write, old_values(&request, indexes));
+    (PendingWrite { request, action, bytes, old_values, deadline, queued, sender }, receiver)
+}
+
+/// Returns the old values that a write may read for indexes. Those of counters are short, and a
+/// touch pays for its own in bytes.
+fn old_values(request: &Write, indexes: &Indexes) -> usize {
+    if indexes.of_keyspace(request.keyspace).next().is_none() {
+        return 0;
+    }
+    let count = |operation: &Operation| match &operation.change {
+        Change::Put { .. } | Change::PutKeepTtl { .. } | Change::Delete => {
+            usize::from(indexes.covers(request.keyspace, &operation.key))
+        }
+        Change::DeleteRange(range) => range.limit as usize,
+        _ => 0,
+    };
+    request.operations.iter().map(count).sum()
 }
 
 /// Returns the command for an entry's requests, and the version that its timestamp must exceed.

@@ -12,6 +12,8 @@
 
 use std::io;
 
+use bytes::Bytes;
+use coracle_proto::append;
 use coracle_storage::state::{ReplicaState, WriteAttempt};
 use coracle_storage_env::Mutant;
 use openraft::EntryPayload;
@@ -91,7 +93,7 @@ fn is_short(entries: &[Entry]) -> bool {
 /// Returns whether the entries hold only a few operations on single keys, and the keys and dedup
 /// records that they read are in memory.
 fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool {
-    let mut probe = Probe { store, group, cost: 0 };
+    let mut probe = Probe { store, group, cost: 0, drawn: Vec::new() };
     entries.iter().all(|entry| {
         let EntryPayload::Normal(command) = &entry.payload else { return false };
         let Ok(decoded) = TimestampedCommand::decode(&command.0) else { return false };
@@ -111,6 +113,8 @@ struct Probe<'a> {
     group: &'a GroupState,
     /// Operations and reads so far.
     cost: usize,
+    /// The keyspace and the counter of each append so far.
+    drawn: Vec<(u32, Bytes)>,
 }
 
 impl Probe<'_> {
@@ -148,13 +152,30 @@ impl Probe<'_> {
     }
 
     fn operations(&mut self, write: &Write) -> bool {
-        write.operations.iter().all(|operation| match operation.change {
+        write.operations.iter().all(|operation| match &operation.change {
             // The reply of a get reads an older version, which the cache does not hold.
             Change::Get | Change::DeleteRange(_) | Change::CheckRange(_) => false,
-            // The key that it reads depends on the batch's earlier writes.
-            Change::Append { .. } => false,
+            Change::Append { counter, .. } => self.append(write.keyspace, &operation.key, counter),
             _ => self.key(write.keyspace, &operation.key, operation.reads_key()),
         })
+    }
+
+    /// Counts an append, with the key that it gets if only appends change its counter. Any other
+    /// key is nearly always new too, so a miss stays rare.
+    fn append(&mut self, keyspace: u32, prefix: &[u8], counter: &Bytes) -> bool {
+        if !self.key(keyspace, counter, true) {
+            return false;
+        }
+        let reader = self.store.cached_reads().reader(u64::MAX, 1);
+        let Ok(found) = reader.get_at(keyspace, counter, u64::MAX) else { return false };
+        let stored = match found.filter(|found| !found.is_absent_at(self.group.clock)) {
+            Some(found) => str::from_utf8(&found.value).ok().and_then(|it| it.parse::<u64>().ok()),
+            None => Some(0),
+        };
+        let Some(stored) = stored else { return false };
+        self.drawn.push((keyspace, counter.clone()));
+        let drawn = self.drawn.iter().filter(|it| it.0 == keyspace && it.1 == *counter).count();
+        self.key(keyspace, &append::key(prefix, stored.saturating_add(drawn as u64)), true)
     }
 
     /// Counts an operation on a key. It also `reads` the key if that has index entries to change.

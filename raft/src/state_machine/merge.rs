@@ -115,6 +115,10 @@ impl AppliedState {
                 batch.put(raw_key, stored);
             }
         }
+        let mark = frozen_replica.store.meta(MetaName::HAS_HAD_INDEXES);
+        if let Some(mark) = mark.map_err(io::Error::other)? {
+            batch.put(key::meta(MetaName::HAS_HAD_INDEXES), mark);
+        }
         store.write(batch).map_err(io::Error::other)?;
         let has_log = self.change_log_from().is_some();
         if has_log && frozen_replica.state.change_log_from().is_some() {

@@ -2,6 +2,9 @@
 //!
 //! The record describes the store's files and travels with them: through restarts, into snapshots
 //! and into split children. It is not replicated, and losing an update only repeats a step.
+//!
+//! The key of an index entry holds parts of a value. The record's earlier versions and the store's
+//! manifest name such keys, so in a store that has had indexes a last step rewrites both.
 
 use std::io;
 use std::ops::Range;
@@ -55,7 +58,7 @@ struct Sweep {
     /// The last merge in which the group had absorbed another; 0 if none. A later merge brings keys
     /// that this sweep has not covered.
     absorbed: u64,
-    /// The physical key at which it continues; empty once it has ended.
+    /// The physical key at which it continues; empty once it has ended. `Meta` records come last.
     next: Bytes,
 }
 
@@ -105,10 +108,20 @@ impl AppliedState {
         // A snapshot cannot replace the store while this handle exists.
         let store = self.store()?;
         let Some(mut sweep) = self.due_sweep(&store, schedule)? else { return Ok(false) };
-        if !sweep.next.is_empty() {
+        let meta_start = Bytes::from(Kind::Meta.range().start);
+        if sweep.next == meta_start {
+            self.sweep_part(Kind::Meta.range(), self.sweep_mode(&store, schedule)?)?;
+            store.engine().rewrite_manifest().map_err(io::Error::other)?;
+            sweep.next = Bytes::new();
+        } else if !sweep.next.is_empty() {
             let range = sweep.next.to_vec()..Kind::Change.range().end;
             let mode = self.sweep_mode(&store, schedule)?;
             sweep.next = self.sweep_part(range, mode)?.unwrap_or_default().into();
+            if sweep.next.is_empty()
+                && store.meta(MetaName::HAS_HAD_INDEXES).map_err(io::Error::other)?.is_some()
+            {
+                sweep.next = meta_start.clone();
+            }
         }
         let mut batch = store.indexed_batch();
         batch.put_meta(LAST_SWEEP, sweep.encode());
@@ -118,6 +131,10 @@ impl AppliedState {
             store.write(batch.into_batch()).map_err(io::Error::other)?;
         }
         self.flush()?;
+        // The last step is too short to need a pause before it.
+        if sweep.next == meta_start {
+            return self.sweep_step(schedule);
+        }
         Ok(!sweep.next.is_empty())
     }
 
@@ -210,6 +227,12 @@ impl AppliedState {
         let store = self.store()?;
         let stored = |id| store.engine().approximate_bytes_in(key::data_range(id, b"", None));
         self.bytes_with_entries(keyspace, stored)
+    }
+
+    /// Returns whether a keyspace's index entries take any noticeable space. May read files.
+    pub(crate) fn has_entries(&self, keyspace: u32) -> io::Result<bool> {
+        let (store, range) = (self.store()?, key::data_range(hidden_keyspace(keyspace), b"", None));
+        Ok(store.engine().approximate_bytes_in(range).map_err(io::Error::other)? > 0)
     }
 
     fn bytes_with_entries(

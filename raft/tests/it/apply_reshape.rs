@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_proto::index::hidden_keyspace;
 use coracle_raft::apply::dedup::{AGE_MS_MIN, Bounds};
-use coracle_raft::apply::history::PinOutcome;
+use coracle_raft::apply::history::{PinOutcome, REVISION_DELETED};
 use coracle_raft::apply::{
     Applied, CHILD_START, GroupState, Membership, Neighbour, Outcome, ReshapeRefusal, Reshaped,
     SplitChild, apply,
@@ -21,6 +22,7 @@ use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
 
 use crate::apply_harness::{KEYSPACE, TestGroup, applied_version, put, request};
+use crate::indexes::{definition, settings};
 
 const AT: u64 = 1 << 63;
 const MEMBERSHIP: Position = Position { term: 3, index: 9 };
@@ -144,6 +146,22 @@ fn child_inherits_the_parents_state() {
     assert_eq!(child.descriptor, reshaped.child);
     let arc = |state: &GroupState| state.descriptor.as_ref().and_then(|known| known.arc);
     assert_eq!((arc(&parent), arc(&child)), (Some((0, AT)), Some((AT, 0))));
+}
+
+#[test]
+fn entries_of_a_keyspace_that_has_left_the_map_belong_to_one_half() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
+    let defining = settings(1, &[definition(1, &["key[0]"])]);
+    let index = &defining.indexes.as_ref().expect("it has one").indexes[0];
+    let entry = index.entry(b"k", b"").expect("the key has that part");
+    group.entry(Command::Settings(vec![defining]));
+    group.entry(Command::Settings(vec![settings(REVISION_DELETED, &[])]));
+    let plan = SplitShard { rules: EntityRules::default(), ..plan() };
+    let (parent, _, child) = split(&group, members(), plan);
+    let keeps = |half: &GroupState| {
+        half.arc_filter().expect("the rule is known")(hidden_keyspace(KEYSPACE), &entry[..])
+    };
+    assert_ne!(keeps(&parent), keeps(&child.expect("a child").state));
 }
 
 #[test]

@@ -135,6 +135,12 @@ pub trait Engine: Send + Sync + 'static {
         self.compact(None).map(|()| None)
     }
 
+    /// Writes the store's list of files anew, so that it no longer names the first and last keys of
+    /// deleted files. Flushes, and fails like [`Engine::compact`].
+    fn rewrite_manifest(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Deletes the files that hold only change records which the current compaction filter may
     /// drop. Open views lose those records too. Rewrites nothing.
     fn delete_old_change_files(&self) -> Result<(), Error> {

@@ -82,6 +82,8 @@ impl MetaName {
     pub const HOLDS: MetaName = MetaName(0x11);
     /// The progress of a standby's imports.
     pub const IMPORTS: MetaName = MetaName(0x12);
+    /// Marks that the store may have held index entries, whose keys contain parts of values.
+    pub const HAS_HAD_INDEXES: MetaName = MetaName(0x13);
 }
 
 /// A decoded physical key.

@@ -632,6 +632,10 @@ impl Engine for RocksEngine {
         self.sweep_part(range, mode)
     }
 
+    fn rewrite_manifest(&self) -> Result<(), Error> {
+        self.roll_manifest()
+    }
+
     fn delete_old_change_files(&self) -> Result<(), Error> {
         self.delete_old_files()
     }

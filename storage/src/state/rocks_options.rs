@@ -180,7 +180,9 @@ const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
 /// Size from which a manifest is rewritten, once most of it is outdated. Every start reads it and
 /// every snapshot carries it, and RocksDB would let it reach 1 GiB.
-const MANIFEST_BYTES: usize = 64 << 10;
+pub(crate) const MANIFEST_BYTES: usize = 64 << 10;
+/// Growth of a manifest from which most of it counts as outdated. This is RocksDB's default.
+pub(crate) const MANIFEST_GROWTH_PERCENT: u32 = 500;
 
 /// Checksum bytes per entry from write batch to file, so that memory corruption is detected before
 /// it is written.

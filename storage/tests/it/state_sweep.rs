@@ -83,6 +83,31 @@ fn sweep_erases_a_value_from_the_decrypted_files() {
 }
 
 #[test]
+fn rewritten_manifest_names_no_swept_key() {
+    const KEY: &[u8] = b"qzjxwvhkpmbgfdyc";
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let (fs, dir) = (harness.fs(), harness.dir("1"));
+    let is_named = || {
+        let mut names = fs.read_dir(&dir).expect("a store");
+        names.retain(|name| name.starts_with("MANIFEST"));
+        names.iter().any(|name| {
+            let content = read_file(&*fs, &dir.join(name)).expect("a readable file");
+            content.windows(KEY.len()).any(|it| it == KEY)
+        })
+    };
+    let state = harness.state("1");
+    let mut batch = state.indexed_batch();
+    batch.put(1, KEY, 10, b"", 30);
+    state.write(batch.into_batch()).expect("a healthy disk");
+    sweep(&state, 30, SweepMode::Thorough);
+    assert!(is_named(), "it was the last key of a file");
+    state.engine().rewrite_manifest().expect("a healthy disk");
+    // An open store removes files in the background.
+    drop(state);
+    assert!(!is_named());
+}
+
+#[test]
 fn store_without_garbage_is_not_rewritten() {
     let harness = StoreHarness::new(EngineKind::RocksOnDisk);
     let state = harness.state("1");

@@ -160,16 +160,35 @@ fn old_values_that_an_index_needs_are_probed_and_loaded_in_parallel() {
     let step = Command::IndexStep(step.expect("readable").expect("the index is new"));
     state.apply_batch(&[entry(4, step)]).expect("a healthy disk");
 
-    // The key of sequence 8 has the large value.
-    for (index, sequence, is_declined) in [(5, 2, false), (6, 8, true)] {
+    // The key of sequence 8 has the large value, and 9 overwrites the key of 2.
+    for (index, sequence, is_declined) in [(5, 2, false), (6, 8, true), (7, 9, false)] {
         let mut counts = [0; 3];
         apply(&state, &[entry(index, puts(sequence..sequence + 1, 1))], &mut counts);
         assert_eq!(counts[2] == 1, is_declined, "sequence {sequence}");
     }
     state.prefetch_on(Arc::new(exec.clone()));
     (0..9).for_each(|_| state.store().expect("open").read_speed().record(Duration::from_secs(1)));
-    state.apply_batch(&[entry(7, puts(10..14, 1))]).expect("a healthy disk");
+    state.apply_batch(&[entry(8, puts(10..14, 1))]).expect("a healthy disk");
     assert_eq!(*exec.parallel_reads.lock(), [4]);
+}
+
+#[test]
+fn appends_are_applied_inline() {
+    let engines = rocks();
+    let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
+    let append = |sequence: u64| {
+        let (counter, value) = (Bytes::from("last"), Bytes::from("v"));
+        write(1, sequence, None, Change::Append { counter, value, lifetime: Lifetime::FOREVER })
+    };
+    let mut counts = [0; 3];
+    for index in 2..5 {
+        let entries =
+            [entry(index, Command::Writes(vec![append(2 * index), append(2 * index + 1)]))];
+        let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
+        assert_eq!(apply(&state, &entries, &mut counts)[0].0, expected[0].0, "entry {index}");
+    }
+    assert_eq!(counts[2], 1, "only the client's first entry is declined");
+    assert_eq!(dump(&state), dump(&model));
 }
 
 #[test]

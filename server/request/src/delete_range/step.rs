@@ -21,8 +21,8 @@ use coracle_raft::command::{self, Change, DeleteRange, KeyHashing, NO_FENCE};
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
 use coracle_storage::Error as StorageError;
+use coracle_storage::state::key;
 use coracle_storage::state::value::{decode_header, is_absent_at};
-use coracle_storage::state::{View, key};
 use tokio::time::Instant;
 
 use crate::call::error::ServeError;
@@ -210,7 +210,7 @@ pub(crate) async fn prepare(
         let descriptor =
             descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
         let mut work = Work::default();
-        let extent = range.scan_extent(view.reader.view(), descriptor, view.clock, &mut work)?;
+        let extent = range.scan_extent(view, descriptor, &mut work)?;
         Ok::<_, ServeError>((extent, work))
     };
     let end = match group.read_local(0, deadline, read_fn).await?? {
@@ -251,8 +251,7 @@ pub(crate) async fn check_ranges(
         let descriptor = view.descriptor.as_ref().ok_or(ServeError::StaleRoute(None))?;
         let mut work = Work::default();
         for range in &ranges {
-            let extent =
-                range.scan_extent(view.reader.view(), descriptor, view.clock, &mut work)?;
+            let extent = range.scan_extent(view, descriptor, &mut work)?;
             if extent != ScanExtent::Whole {
                 let what = "what the transaction has scanned in one entity";
                 return Err(work.refusal(what, "scan a smaller range").into());
@@ -297,9 +296,8 @@ impl RangeSpec {
     /// Scans the range, and adds what it examines to `work`.
     fn scan_extent(
         &self,
-        view: &dyn View,
+        view: &ReadView,
         descriptor: &Descriptor,
-        clock: u64,
         work: &mut Work,
     ) -> Result<ScanExtent, StorageError> {
         let work_max = if self.atomic { ATOMIC_WORK_MAX } else { STEP_WORK_MAX };
@@ -307,8 +305,11 @@ impl RangeSpec {
             return Ok(ScanExtent::Whole);
         }
         let range = key::data_range(self.keyspace, &self.start, self.end.as_deref());
-        let mut cursor = view.seek(range, false)?;
-        let (mut prefix, mut older, mut live) = (Vec::new(), 0, 0);
+        let mut cursor = view.reader.view().seek(range, false)?;
+        // A key may take an entry of each index with it. The limits of an atomic delete are fixed.
+        let records =
+            if self.atomic { 1 } else { 1 + view.indexes.of_keyspace(self.keyspace).count() };
+        let (mut prefix, mut older, mut live) = (Vec::new(), 0, 0_usize);
         while let Some((physical, stored)) = cursor.entry()? {
             let bytes = physical.len() + stored.len();
             work.versions += 1;
@@ -329,16 +330,19 @@ impl RangeSpec {
             let (_, user_key) = key::decode_prefix(&prefix).ok_or_else(|| corruption(&prefix))?;
             let (tombstone, expires_at) =
                 decode_header(stored).map_err(|_| corruption(physical))?;
-            let is_absent = is_absent_at(tombstone, expires_at, clock);
-            *(if is_absent { &mut work.dead_bytes } else { &mut work.live_bytes }) += bytes;
+            let is_absent = is_absent_at(tombstone, expires_at, view.clock);
+            match is_absent {
+                true => work.dead_bytes += bytes,
+                false => work.live_bytes += bytes * records,
+            }
             // For an atomic delete, apply enforces the key limit and stops at the first excess key.
-            let full = !self.atomic && live >= self.limit;
+            let full = !self.atomic && live * records >= self.limit as usize;
             // Never stop at the first key: every step must make progress.
             if full || (work.versions > 1 && work.exceeds(&work_max)) {
                 return Ok(ScanExtent::UpTo(user_key.into()));
             }
             let is_live = version <= self.fence() && !is_absent;
-            live += u32::from(is_live && self.owns(descriptor, &user_key));
+            live += usize::from(is_live && self.owns(descriptor, &user_key));
             cursor.advance();
         }
         Ok(ScanExtent::Whole)

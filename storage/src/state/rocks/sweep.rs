@@ -18,7 +18,7 @@ use crate::state::engine::{SweepMode, View};
 use crate::state::filter::{Coverage, Filter, FilterDecision, FilterState};
 use crate::state::key;
 use crate::state::rocks_filter::BOTTOM_LEVEL;
-use crate::state::rocks_options::COMPACTION_BYTES;
+use crate::state::rocks_options::{COMPACTION_BYTES, MANIFEST_BYTES, MANIFEST_GROWTH_PERCENT};
 use crate::state::rocks_view::RocksView;
 
 /// File bytes per part. They leave room for the files at both ends within one compaction, which
@@ -58,6 +58,22 @@ impl RocksEngine {
             part = garbage;
         }
         Err(failed("compactions repeatedly left old versions"))
+    }
+
+    /// See [`Engine::rewrite_manifest`](crate::state::Engine::rewrite_manifest). RocksDB cannot
+    /// be told to, but begins a new manifest when it adds a file to one that is at its limits.
+    pub(super) fn roll_manifest(&self) -> Result<(), Error> {
+        let set_limits = |bytes: usize, percent: u32| {
+            let (bytes, percent) = (bytes.to_string(), percent.to_string());
+            self.map_err(self.db.set_db_options(&[
+                ("max_manifest_file_size", bytes.as_str()),
+                ("max_manifest_space_amp_pct", percent.as_str()),
+            ]))
+        };
+        let flushed = set_limits(1, 0).and_then(|()| self.prepare_compaction());
+        // RocksDB applies options even if it fails to store them, so this follows any outcome.
+        let restored = set_limits(MANIFEST_BYTES, MANIFEST_GROWTH_PERCENT);
+        flushed.and(restored)
     }
 
     fn compact_part(&self, part: &Range<Vec<u8>>, mode: SweepMode) -> Result<(), Error> {
