@@ -299,8 +299,6 @@ impl Draft<'_> {
         result.counter = number;
         result.condition_failed = number < 1 || self.live(&key).is_some();
         if result.condition_failed {
-            let found = self.model.live(self.keyspace, &key, self.version).filter(|_| number > 0);
-            result.current = found.map(|it| v1::Entry { value: Bytes::new(), ..it.entry() });
             return Ok(());
         }
         self.write(append.counter.clone(), Some(number.to_string().into()), kept);

@@ -194,12 +194,13 @@ impl Effects {
         (op_index, prefix, counter): (u32, &Bytes, &Bytes),
         version: u64,
     ) -> Result<Result<Bytes, Failure>, ApplyError> {
-        let failed = |found| Ok(Err(Failure::Conditions(vec![(op_index, found)])));
+        // It reports no entry, since the caller may lack the right to read the numbered key.
+        let failed = || Ok(Err(Failure::Conditions(vec![(op_index, None)])));
         let (text, kept) = self.live(batch, keyspace, counter, version)?.unzip();
         let number = match increment(text.as_deref(), 1) {
             Ok(number) if Mutant::AppendsSkipNumbers.enabled() && number % 10 == 3 => number + 1,
             Ok(number @ 1..) => number,
-            Ok(_) => return failed(None),
+            Ok(_) => return failed(),
             Err(invalid) => return Ok(Err(Failure::Invalid(invalid))),
         };
         let key = Bytes::from(append::key(prefix, number.unsigned_abs()));
@@ -216,7 +217,7 @@ impl Effects {
             false => found.is_some(),
         };
         if exists {
-            return failed(found.map(found_version));
+            return failed();
         }
         if found.is_none() {
             self.created.insert(key.clone());

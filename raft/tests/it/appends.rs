@@ -95,7 +95,7 @@ fn an_append_overwrites_nothing_and_its_counter_keeps_its_expiry() {
         _ => None,
     };
     write(vec![put(&key(1), "first")]);
-    assert_eq!(found(write(vec![append("again")])), Some(true));
+    assert_eq!(found(write(vec![append("again")])), Some(false));
     assert_eq!(found(write(vec![put("0/last", "-1"), append("zero")])), Some(false));
     let invalid = write(vec![put("0/last", "text"), append("none")]).outcome;
     assert!(matches!(invalid, Outcome::Invalid { .. }), "{invalid:?}");

@@ -337,7 +337,8 @@ impl Model {
                 Err((Refused::Invalid, _)) => return Verdict::Invalid,
                 Err((Refused::LikeCondition, key)) => {
                     let mut met = met;
-                    met[index] = Some(self.at(&key, version));
+                    let is_append = matches!(change, Change::Append { .. });
+                    met[index] = Some(self.at(&key, version).filter(|_| !is_append));
                     return Verdict::Failed(met);
                 }
             }
