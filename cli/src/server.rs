@@ -69,6 +69,7 @@ async fn serve(config: Config, server: &Server, log: &Log) -> Result<(), Failure
     // With `bootstrap_expect`, the node itself logs what it waits for.
     let needs_init = !identity.exists() && config.cluster.bootstrap_expect == 0;
     let tls_flags = tls_flags(&config);
+    let exposure = dev::exposure(&config).filter(|_| is_dev);
     let node = tokio::select! {
         node = start(config, is_dev) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
@@ -91,6 +92,7 @@ async fn serve(config: Config, server: &Server, log: &Log) -> Result<(), Failure
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
             let version = env!("CARGO_PKG_VERSION");
             tracing::info!(version, %client, %peer, %http, data_dir, settings, "listening");
+            exposure.iter().for_each(|text| tracing::warn!("{text}"));
             hint.iter().for_each(|text| tracing::info!("{}", in_one_line(text)));
         }
         false => {
@@ -98,6 +100,7 @@ async fn serve(config: Config, server: &Server, log: &Log) -> Result<(), Failure
                 "{banner}  clients {}   nodes {}   http {}",
                 addresses.client, addresses.peer, addresses.http
             ));
+            exposure.iter().for_each(|text| log.print(&format!("  {text}")));
             hint.iter().for_each(|text| log.print(text));
         }
     }

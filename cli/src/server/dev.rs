@@ -67,7 +67,11 @@ pub(super) fn settings(given: &Settings) -> Result<Config, Failure> {
         defaults.push(format!("listen.advertise_client={}", on_loopback(client)));
     }
     let data_dir = Some(asked.node.data_dir.join(FOLDER).display().to_string());
-    let insecure = [client, asked.listen.http].iter().any(|it| !it.ip().is_loopback());
+    let is_open = [client, asked.listen.http].iter().any(|it| !it.ip().is_loopback());
+    // The flag would override the user's own value, under which such a listener may be refused.
+    let is_decided = std::env::var_os("CORACLE__LISTEN__INSECURE").is_some()
+        || given.set.iter().any(|it| it.trim_start().starts_with("listen.insecure"));
+    let insecure = is_open && (given.insecure || !is_decided);
     load(&Settings { data_dir, insecure, ..with(&defaults) }, None)
 }
 
@@ -96,6 +100,17 @@ fn check_directory(dir: &Path) -> Result<(), Failure> {
     };
     let what = format!("{} {why}, so --dev does not use it", dir.display());
     Err(Failure::new(Exit::Precondition, what).next("choose another directory with --data-dir"))
+}
+
+/// Names the bound addresses if other machines can reach one. The advertised one hides that.
+pub(super) fn exposure(config: &Config) -> Option<String> {
+    let (client, http) = (config.listen.client, config.listen.http);
+    [client, http].iter().any(|it| !it.ip().is_loopback()).then(|| {
+        format!(
+            "open to other machines, without encryption or authentication: listening at {client} \
+             for clients and at {http} for http"
+        )
+    })
 }
 
 /// Says how to connect to the node, which advertises `address`.
@@ -129,5 +144,18 @@ mod tests {
         assert_eq!(listeners(None), ("127.0.0.1:7400".into(), "127.0.0.1:7400".into(), false));
         let everywhere = ("0.0.0.0:7411".into(), "127.0.0.1:7411".into(), true);
         assert_eq!(listeners(Some("0.0.0.0:7411")), everywhere);
+    }
+
+    #[test]
+    fn an_open_listener_is_named_and_overrides_no_setting() {
+        let dir = tempfile::tempdir().unwrap();
+        let open_with = |set: &str| {
+            let data_dir = dir.path().to_str().map(str::to_owned);
+            let (listen, set) = (Some("0.0.0.0:7411".to_owned()), vec![set.to_owned()]);
+            settings(&Settings { data_dir, listen, set, ..Settings::default() })
+        };
+        assert!(open_with("listen.insecure=false").is_err());
+        let warning = exposure(&open_with("listen.insecure=true").unwrap()).unwrap();
+        assert!(warning.contains("0.0.0.0:7411"), "{warning}");
     }
 }
