@@ -46,6 +46,7 @@ mod scale;
 mod shutdown;
 mod in_flight;
 mod auto_init;
+mod peer_fills;
 mod peer_releases;
 pub(crate) mod run;
 
@@ -397,7 +398,8 @@ impl NodeContext {
     /// Activates membership. Installs the client routes first, so that any client that learns of
     /// the node is served.
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
-        let keyspaces = Arc::new(ControllerKeyspaces(member.control.clone(), self.clone()));
+        let keyspaces =
+            Arc::new(ControllerKeyspaces(member.control.clone(), self.clone(), Arc::default()));
         let (router, control) = (member.router.clone(), member.control.clone());
         let access =
             AccessServiceServer::new(AccessApi { access: self.access.clone(), router, control });

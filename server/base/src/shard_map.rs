@@ -26,6 +26,11 @@ pub trait MapSource: Send + Sync + 'static {
     /// Tries to fetch a newer map into the cache. Also completes on failure; the caller uses
     /// whatever the cache then holds.
     fn refresh(&self) -> BoxFuture<'static, ()>;
+
+    /// Returns whether there is a sign that the cache lacks the newest map.
+    fn may_be_behind(&self) -> bool {
+        false
+    }
 }
 
 /// The cached shard map and its subscribers.

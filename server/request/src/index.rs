@@ -146,8 +146,8 @@ impl Backfills {
         if self.test_step_keys > 0 {
             sleep(TEST_PAUSE).await;
         } else if is_busy {
-            // The way to distant replicas delays no other write.
-            let work = began.elapsed().saturating_sub(router.timing().round_trip);
+            // The way to distant voters delays no other write.
+            let work = began.elapsed().saturating_sub(router.timing().voter_round_trip);
             let tasks = self.tasks.lock().len() as u32;
             sleep((work * (2 * tasks - 1)).min(PAUSE_MAX)).await;
         }

@@ -29,6 +29,7 @@ use super::context::NodeContext;
 use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
 use super::operator::replica_statuses;
+use super::peer_fills::PeerFills;
 use crate::rpc::admin::Operator;
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
@@ -160,7 +161,7 @@ fn forwarded(response: Result<Bytes, TransportError>) -> Result<Bytes, ForwardEr
 
 /// Shard map source that rereads the local meta replica, if there is one. The controller pushes
 /// maps to all nodes anyway.
-pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>);
+pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>, pub(super) Arc<Gossip>);
 
 impl coracle_server_base::shard_map::MapSource for LocalMapSource {
     fn refresh(&self) -> BoxFuture<'static, ()> {
@@ -173,6 +174,10 @@ impl coracle_server_base::shard_map::MapSource for LocalMapSource {
             }
         }
         .boxed()
+    }
+
+    fn may_be_behind(&self) -> bool {
+        self.1.has_peer_with_newer_map() || self.0.is_isolated()
     }
 }
 
@@ -256,7 +261,11 @@ impl PeerCommands for CommandsOverTransport {
 }
 
 /// Creates and changes keyspaces through the meta group's leader, and asks nodes for their replicas.
-pub(super) struct ControllerKeyspaces(pub(super) Arc<ControlPlane>, pub(super) Arc<NodeContext>);
+pub(super) struct ControllerKeyspaces(
+    pub(super) Arc<ControlPlane>,
+    pub(super) Arc<NodeContext>,
+    pub(super) Arc<PeerFills>,
+);
 
 impl Keyspaces for ControllerKeyspaces {
     fn create(
@@ -307,12 +316,15 @@ impl Keyspaces for ControllerKeyspaces {
         async move { control.drop_index(request, ctx.deadline).await }.boxed()
     }
 
-    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>> {
-        let ctx = self.1.clone();
+    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Arc<[v1::GroupStatus]>> {
+        let (ctx, fills, called_at) = (self.1.clone(), self.2.clone(), Instant::now());
         async move {
             match ctx.member().filter(|member| member.identity.node == node) {
-                Some(member) => replica_statuses(&member),
-                None => ctx.status_of(node).await.map(|status| status.groups).unwrap_or_default(),
+                Some(member) => Arc::from(replica_statuses(&member)),
+                None => {
+                    let fetch = async { ctx.status_of(node).await.ok().map(|it| it.groups) };
+                    fills.get(node, called_at, fetch).await
+                }
             }
         }
         .boxed()

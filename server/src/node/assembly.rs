@@ -310,7 +310,7 @@ fn new_features(
     let parts = RouterParts {
         node,
         map: ctx.map.clone(),
-        source: Arc::new(LocalMapSource(control.clone())),
+        source: Arc::new(LocalMapSource(control.clone(), ctx.gossip.clone())),
         host: control.host.clone(),
         forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone(), ctx.gossip.clone())),
         clock: clock.clone(),

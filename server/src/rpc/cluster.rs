@@ -71,7 +71,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<v1::Index, Fault>>;
 
     /// Returns the statuses of a node's replicas, or none if it does not answer.
-    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>>;
+    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Arc<[v1::GroupStatus]>>;
 }
 
 /// The cluster service of a node.
@@ -307,6 +307,8 @@ impl ClusterService for ClusterApi {
         if !rights.passes(&Need::cluster(Role::Monitor)) {
             rights.authorize(caller.action(), &scan)?;
         }
+        let charged = rights.charge(scan.keyspace, (1, 0), false);
+        charged.map_err(|fault| rights.report_refusal(caller.action(), &name, fault))?;
         let _permit = self.router.admission().admit(0)?;
         let keyspace = keyspace_of(&map, &scan)?;
         let indexes = indexes::statuses(&*self.keyspaces, self.router.node(), &map, keyspace).await;

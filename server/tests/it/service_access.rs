@@ -549,6 +549,27 @@ async fn a_grant_on_an_entity_allows_only_the_queries_of_that_entity() {
 }
 
 #[tokio::test]
+async fn only_a_current_map_denies_an_index_and_only_to_a_caller_who_may_scan() {
+    let setup = Setup::start().await;
+    let reason = async || {
+        let index = Some(Box::new(v1::IndexQuery { name: "new".into(), ..Default::default() }));
+        let query = v1::ScanRequest { keyspace: "rows".to_owned(), index, ..Default::default() };
+        let streamed = async {
+            let opened = setup.client.clone().scan(setup.request(query)).await;
+            opened?.into_inner().message().await
+        };
+        reason_of(streamed.await)
+    };
+    setup.change(|policy| policy.grants[0].prefix = "ada/".into());
+    assert_eq!(reason().await, Some(Reason::IndexNotFound));
+    setup.nodes.one.source.is_behind.store(true, Ordering::SeqCst);
+    assert_eq!(reason().await, Some(Reason::StaleRoute));
+    setup.change(|policy| policy.grants = vec![grant(Role::Write)]);
+    assert_eq!(reason().await, Some(Reason::NotAllowed));
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
 async fn only_an_administrator_changes_indexes_but_a_reader_repeats_and_lists_them() {
     let setup = Setup::start().await;
     let same = index_rows(&setup).await;

@@ -91,8 +91,8 @@ impl Keyspaces for FailingKeyspaces {
         Box::pin(std::future::ready(Err(Fault::new(Reason::NoQuorum, request.name))))
     }
 
-    fn replicas_on(&self, _: NodeId) -> BoxFuture<'static, Vec<v1::GroupStatus>> {
-        Box::pin(std::future::ready(Vec::new()))
+    fn replicas_on(&self, _: NodeId) -> BoxFuture<'static, Arc<[v1::GroupStatus]>> {
+        Box::pin(std::future::ready(Arc::default()))
     }
 }
 

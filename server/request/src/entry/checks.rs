@@ -7,7 +7,7 @@ use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, queue_keys};
-use coracle_server_security::access::{Need, Rights};
+use coracle_server_security::access::{Keys, Need, Rights};
 
 use super::grants::{check_grants, keyspace_name};
 use crate::call::Call;
@@ -36,16 +36,21 @@ impl Keyspaces {
     pub(super) async fn of(
         router: &Router,
         rights: &Rights,
-        Call { operation, ctx, .. }: &mut Call,
+        Call { operation, bytes, ctx, .. }: &mut Call,
     ) -> Result<Keyspaces, Fault> {
         let Operation::Commit(commit) = operation else {
             let first = keyspace_of(router, rights, operation, ctx).await?;
-            let scan = match operation {
+            let bound = match operation {
                 Operation::Scan(scan) if scan.index.is_some() => {
-                    Some(Box::new(Operation::Scan(Box::pin(query::bind(router, scan, ctx)).await?)))
+                    let bound = Box::pin(query::bind(router, scan, ctx)).await;
+                    Some(bound.map(|scan| Box::new(Operation::Scan(scan))))
                 }
                 _ => None,
             };
+            if let (Some(Err(_)), Some(keyspace)) = (&bound, first) {
+                check_failed_query(router, rights, operation, keyspace, *bytes)?;
+            }
+            let scan = bound.transpose()?;
             return Ok(Keyspaces { first, shares: Vec::new(), scan });
         };
         limits::check_commit(&commit.items)?;
@@ -89,6 +94,23 @@ async fn keyspace_of(
         Reason::NotAllowed => rights.report_refusal(name_of(operation), name, fault),
         _ => fault,
     })
+}
+
+/// Checks and charges a query that has no valid range. Any grant to scan in its keyspace suffices to
+/// learn what is wrong with it.
+fn check_failed_query(
+    router: &Router,
+    rights: &Rights,
+    query: &Operation,
+    keyspace: u32,
+    bytes: u64,
+) -> Result<(), Fault> {
+    if !rights.scans_some_of(keyspace) {
+        let (keyspace_name, keys) = (keyspace_name(query).unwrap_or(""), Keys::Prefix(b""));
+        let need = Need { role: Role::Scan, keyspace, keyspace_name, keys };
+        rights.authorize(name_of(query), &need)?;
+    }
+    charge(router, rights, query, keyspace, bytes)
 }
 
 /// Checks a call's grants, charges it to its caller's limits, and binds it to both.

@@ -249,6 +249,7 @@ impl Forwarder for TestForwarder {
 pub(crate) struct Source {
     pub(crate) newer: Mutex<Option<v1::ShardMap>>,
     pub(crate) asked: AtomicUsize,
+    pub(crate) is_behind: AtomicBool,
     cache: Arc<MapCache>,
     is_virtual: bool,
 }
@@ -264,6 +265,10 @@ impl MapSource for Source {
             return Box::pin(tokio::time::sleep(Duration::from_millis(1)));
         }
         Box::pin(std::future::ready(()))
+    }
+
+    fn may_be_behind(&self) -> bool {
+        self.is_behind.load(Ordering::SeqCst)
     }
 }
 

@@ -171,6 +171,11 @@ impl Grants {
         all.any(|scope| scope.role == Role::Admin && scope.prefix.is_empty())
     }
 
+    pub(super) fn has_on_some_key(&self, role: Role, keyspace: u32) -> bool {
+        let within = self.by_keyspace.get(&keyspace).into_iter().flatten();
+        self.everywhere.iter().chain(within).any(|scope| includes(scope.role, role))
+    }
+
     pub(super) fn cover(&self, need: &Need<'_>) -> bool {
         let within = self.by_keyspace.get(&need.keyspace).into_iter().flatten();
         self.everywhere.iter().chain(within).any(|scope| scope.covers(need))

@@ -79,6 +79,11 @@ impl Rights {
         self.grants.has_admin()
     }
 
+    /// Returns whether the caller has a grant to scan any part of a keyspace.
+    pub fn scans_some_of(&self, keyspace: u32) -> bool {
+        self.grants.has_on_some_key(Role::Scan, keyspace)
+    }
+
     /// Returns whether [`Rights::authorize`] would pass without an audit event.
     pub fn passes(&self, need: &Need<'_>) -> bool {
         self.mode == AccessMode::Open || self.has(need)
