@@ -273,6 +273,13 @@ function contents() {
       items: [{ principal: "cert:analytics", operations: 91_050, bytes: 3e7, refused: 315, idleMs: 2 }],
       unreportedNodes: [],
     },
+  };
+  return documents;
+}
+
+function keys() {
+  /** @satisfies {Partial<Reads>} */
+  const documents = {
     KeyspaceList: {
       items: ["default", "queues"].map((name, id) => ({
         id, name, entity: "", historyMs: 0, indexes: id ? undefined : ["by-total", "members"],
@@ -457,5 +464,5 @@ export function answers(world) {
         : null,
     },
   };
-  return { ...documents, ...control(nodes), ...contents(), ...activity(nodes) };
+  return { ...documents, ...control(nodes), ...contents(), ...keys(), ...activity(nodes) };
 }
