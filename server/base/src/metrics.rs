@@ -426,6 +426,7 @@ const LABELS: &[(&str, &str)] = &[
     ("subject", "the node that has the problem: `n3`; empty for the cluster"),
     ("subscription", "name of a subscription, or `*` as for a queue"),
     ("version", "version of the program"),
+    ("work", "what the steps of an index do: `fill` or `drop`"),
     ("zone", "this node's failure domain"),
 ];
 

@@ -52,6 +52,7 @@ impl PeerFills {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use std::cell::Cell;
 
