@@ -273,8 +273,29 @@ function contents() {
       items: [{ principal: "cert:analytics", operations: 91_050, bytes: 3e7, refused: 315, idleMs: 2 }],
       unreportedNodes: [],
     },
+  };
+  return documents;
+}
+
+function keys() {
+  /** @satisfies {Partial<Reads>} */
+  const documents = {
     KeyspaceList: {
-      items: ["default", "queues"].map((name, id) => ({ id, name, entity: "", historyMs: 0 })),
+      items: ["default", "queues"].map((name, id) => ({
+        id, name, entity: "", historyMs: 0, indexes: id ? undefined : ["by-total", "members"],
+      })),
+    },
+    IndexList: {
+      items: [
+        {
+          name: "by-total", fields: ["$.total"], match: null, filled: true, shards: 8,
+          shardsFilled: 8, keysRead: 0,
+        },
+        {
+          name: "members", fields: ["key[2]", "$.since"], match: "*/member/*", filled: false,
+          shards: 8, shardsFilled: 3, keysRead: 412_000,
+        },
+      ],
     },
     EntryList: {
       items: many(100, (it) => ({ key: { utf8: `order/${1000 + it}` }, version: "1" })),
@@ -443,5 +464,5 @@ export function answers(world) {
         : null,
     },
   };
-  return { ...documents, ...control(nodes), ...contents(), ...activity(nodes) };
+  return { ...documents, ...control(nodes), ...contents(), ...keys(), ...activity(nodes) };
 }

@@ -21,7 +21,8 @@ def blocks(page):
 
 EXAMPLES = blocks("client/python/README.md") + blocks("docs/client-reference.md")
 # The pages whose examples form one program. Comments that begin with "prints" give its output.
-PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in ["keys", "transactions", "feed"]}
+PAGES = ["keys", "modelling", "transactions", "feed"]
+PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in PAGES}
 
 
 def example(word):
@@ -33,6 +34,7 @@ def example(word):
 OUTPUTS = {
     "seat/7": 'reserved\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.gather": "True ['7/events', '7/state']\n",
+    'channels.index("by-author")': "[('general', 'msg', 3)]\n",
     "mails.stop": "Welcome, Ada\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",

@@ -12,6 +12,8 @@
 
 use std::io;
 
+use bytes::Bytes;
+use coracle_proto::append;
 use coracle_storage::state::{ReplicaState, WriteAttempt};
 use coracle_storage_env::Mutant;
 use openraft::EntryPayload;
@@ -91,7 +93,7 @@ fn is_short(entries: &[Entry]) -> bool {
 /// Returns whether the entries hold only a few operations on single keys, and the keys and dedup
 /// records that they read are in memory.
 fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool {
-    let mut probe = Probe { store, group, cost: 0 };
+    let mut probe = Probe { store, group, cost: 0, drawn: Vec::new() };
     entries.iter().all(|entry| {
         let EntryPayload::Normal(command) = &entry.payload else { return false };
         let Ok(decoded) = TimestampedCommand::decode(&command.0) else { return false };
@@ -111,6 +113,8 @@ struct Probe<'a> {
     group: &'a GroupState,
     /// Operations and reads so far.
     cost: usize,
+    /// The keyspace and the counter of each append so far.
+    drawn: Vec<(u32, Bytes)>,
 }
 
 impl Probe<'_> {
@@ -129,9 +133,12 @@ impl Probe<'_> {
             }
             Action::Prepare { .. } => self.operations(write),
             // Its keys are not in the entry. If its prepare is in this batch, they have counted.
-            Action::Resolve { prepared, .. } => locks
-                .get(write.entity(), prepared)
-                .is_none_or(|lock| self.add(lock.keys().count() + lock.bytes() / OPERATION_BYTES)),
+            Action::Resolve { prepared, .. } => {
+                locks.get(write.entity(), prepared).is_none_or(|lock| {
+                    self.add(lock.bytes() / OPERATION_BYTES)
+                        && lock.keys().all(|key| self.key(write.keyspace, key, false))
+                })
+            }
             Action::CommitRound { .. } | Action::Recall => {
                 self.write(write, now_ms)
                     && action.members().iter().all(|it| self.step(&it.commit, now_ms))
@@ -145,15 +152,38 @@ impl Probe<'_> {
     }
 
     fn operations(&mut self, write: &Write) -> bool {
-        write.operations.iter().all(|operation| {
+        write.operations.iter().all(|operation| match &operation.change {
             // The reply of a get reads an older version, which the cache does not hold.
-            if let Change::Get | Change::DeleteRange(_) | Change::CheckRange(_) = operation.change {
-                return false;
-            }
-            let reads = operation.reads_key();
-            self.add(1 + usize::from(reads))
-                && (!reads || self.store.is_small_and_cached(write.keyspace, &operation.key))
+            Change::Get | Change::DeleteRange(_) | Change::CheckRange(_) => false,
+            Change::Append { counter, .. } => self.append(write.keyspace, &operation.key, counter),
+            _ => self.key(write.keyspace, &operation.key, operation.reads_key()),
         })
+    }
+
+    /// Counts an append, with the key that it gets if only appends change its counter. Any other
+    /// key is nearly always new too, so a miss stays rare.
+    fn append(&mut self, keyspace: u32, prefix: &[u8], counter: &Bytes) -> bool {
+        if !self.key(keyspace, counter, true) {
+            return false;
+        }
+        let reader = self.store.cached_reads().reader(u64::MAX, 1);
+        let Ok(found) = reader.get_at(keyspace, counter, u64::MAX) else { return false };
+        let stored = match found.filter(|found| !found.is_absent_at(self.group.clock)) {
+            Some(found) => str::from_utf8(&found.value).ok().and_then(|it| it.parse::<u64>().ok()),
+            None => Some(0),
+        };
+        let Some(stored) = stored else { return false };
+        self.drawn.push((keyspace, counter.clone()));
+        let drawn = self.drawn.iter().filter(|it| it.0 == keyspace && it.1 == *counter).count();
+        self.key(keyspace, &append::key(prefix, stored.saturating_add(drawn as u64)), true)
+    }
+
+    /// Counts an operation on a key. It also `reads` the key if that has index entries to change.
+    fn key(&mut self, keyspace: u32, key: &[u8], reads: bool) -> bool {
+        let entries = self.group.indexes.of_key(keyspace, key).count();
+        let reads = reads || entries > 0;
+        self.add(1 + usize::from(reads) + entries)
+            && (!reads || self.store.is_small_and_cached(keyspace, key))
     }
 
     fn add(&mut self, cost: usize) -> bool {

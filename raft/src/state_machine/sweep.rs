@@ -2,12 +2,16 @@
 //!
 //! The record describes the store's files and travels with them: through restarts, into snapshots
 //! and into split children. It is not replicated, and losing an update only repeats a step.
+//!
+//! The key of an index entry holds parts of a value. The record's earlier versions and the store's
+//! manifest name such keys, so in a store that has had indexes a last step rewrites both.
 
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_proto::index::hidden_keyspace;
 use coracle_storage::ReplicaId;
 use coracle_storage::state::{Kind, MetaName, OldVersions, ReplicaState, SweepMode, key};
 
@@ -54,7 +58,7 @@ struct Sweep {
     /// The last merge in which the group had absorbed another; 0 if none. A later merge brings keys
     /// that this sweep has not covered.
     absorbed: u64,
-    /// The physical key at which it continues; empty once it has ended.
+    /// The physical key at which it continues; empty once it has ended. `Meta` records come last.
     next: Bytes,
 }
 
@@ -104,10 +108,20 @@ impl AppliedState {
         // A snapshot cannot replace the store while this handle exists.
         let store = self.store()?;
         let Some(mut sweep) = self.due_sweep(&store, schedule)? else { return Ok(false) };
-        if !sweep.next.is_empty() {
+        let meta_start = Bytes::from(Kind::Meta.range().start);
+        if sweep.next == meta_start {
+            self.sweep_part(Kind::Meta.range(), self.sweep_mode(&store, schedule)?)?;
+            store.engine().rewrite_manifest().map_err(io::Error::other)?;
+            sweep.next = Bytes::new();
+        } else if !sweep.next.is_empty() {
             let range = sweep.next.to_vec()..Kind::Change.range().end;
             let mode = self.sweep_mode(&store, schedule)?;
             sweep.next = self.sweep_part(range, mode)?.unwrap_or_default().into();
+            if sweep.next.is_empty()
+                && store.meta(MetaName::HAS_HAD_INDEXES).map_err(io::Error::other)?.is_some()
+            {
+                sweep.next = meta_start.clone();
+            }
         }
         let mut batch = store.indexed_batch();
         batch.put_meta(LAST_SWEEP, sweep.encode());
@@ -117,6 +131,10 @@ impl AppliedState {
             store.write(batch.into_batch()).map_err(io::Error::other)?;
         }
         self.flush()?;
+        // The last step is too short to need a pause before it.
+        if sweep.next == meta_start {
+            return self.sweep_step(schedule);
+        }
         Ok(!sweep.next.is_empty())
     }
 
@@ -184,26 +202,47 @@ impl AppliedState {
         self.store().map(|store| store.deletes().untrack(keyspace))
     }
 
-    /// See [`ReplicaState::old_versions`].
+    /// See [`ReplicaState::old_versions`]. Includes the keyspace's index entries.
     pub(crate) fn old_versions(
         &self,
         keyspace: u32,
         between: (u64, u64),
     ) -> io::Result<OldVersions> {
-        self.store()?.old_versions(keyspace, between).map_err(io::Error::other)
+        let store = self.store()?;
+        let estimate = |id| store.old_versions(id, between).map_err(io::Error::other);
+        let (mut old, entries) = (estimate(keyspace)?, estimate(hidden_keyspace(keyspace))?);
+        old.keyspace_bytes += entries.keyspace_bytes;
+        old.values.extend(entries.values);
+        Ok(old)
     }
 
-    /// See [`ReplicaState::recent_bytes`]. Counts only the arc.
+    /// See [`ReplicaState::recent_bytes`]. Counts only the arc, with the index entries.
     pub(crate) fn recent_bytes(&self, keyspace: u32, horizon: u64) -> io::Result<u64> {
-        let bytes = self.store()?.recent_bytes(keyspace, horizon).map_err(io::Error::other)?;
-        Ok(self.without_out_of_range(bytes))
+        let store = self.store()?;
+        self.bytes_with_entries(keyspace, |id| store.recent_bytes(id, horizon))
     }
 
-    /// Estimates a keyspace's bytes in the arc. May read files.
+    /// Estimates the bytes of a keyspace and its index entries in the arc. May read files.
     pub(crate) fn keyspace_bytes(&self, keyspace: u32) -> io::Result<u64> {
-        let range = key::data_range(keyspace, b"", None);
-        let bytes = self.store()?.engine().approximate_bytes_in(range).map_err(io::Error::other)?;
-        Ok(self.without_out_of_range(bytes))
+        let store = self.store()?;
+        let stored = |id| store.engine().approximate_bytes_in(key::data_range(id, b"", None));
+        self.bytes_with_entries(keyspace, stored)
+    }
+
+    /// Returns whether a keyspace's index entries take any noticeable space. May read files.
+    pub(crate) fn has_entries(&self, keyspace: u32) -> io::Result<bool> {
+        let (store, range) = (self.store()?, key::data_range(hidden_keyspace(keyspace), b"", None));
+        Ok(store.engine().approximate_bytes_in(range).map_err(io::Error::other)? > 0)
+    }
+
+    fn bytes_with_entries(
+        &self,
+        keyspace: u32,
+        estimate: impl Fn(u32) -> Result<u64, coracle_storage::Error>,
+    ) -> io::Result<u64> {
+        let bytes: Result<u64, _> =
+            [keyspace, hidden_keyspace(keyspace)].into_iter().map(estimate).sum();
+        Ok(self.without_out_of_range(bytes.map_err(io::Error::other)?))
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_proto::index::hidden_keyspace;
 use coracle_raft::apply::dedup::{AGE_MS_MIN, Bounds};
-use coracle_raft::apply::history::PinOutcome;
+use coracle_raft::apply::history::{PinOutcome, REVISION_DELETED};
 use coracle_raft::apply::{
     Applied, CHILD_START, GroupState, Membership, Neighbour, Outcome, ReshapeRefusal, Reshaped,
     SplitChild, apply,
@@ -21,6 +22,7 @@ use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
 
 use crate::apply_harness::{KEYSPACE, TestGroup, applied_version, put, request};
+use crate::indexes::{definition, settings};
 
 const AT: u64 = 1 << 63;
 const MEMBERSHIP: Position = Position { term: 3, index: 9 };
@@ -144,6 +146,22 @@ fn child_inherits_the_parents_state() {
     assert_eq!(child.descriptor, reshaped.child);
     let arc = |state: &GroupState| state.descriptor.as_ref().and_then(|known| known.arc);
     assert_eq!((arc(&parent), arc(&child)), (Some((0, AT)), Some((AT, 0))));
+}
+
+#[test]
+fn entries_of_a_keyspace_that_has_left_the_map_belong_to_one_half() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
+    let defining = settings(1, &[definition(1, &["key[0]"])]);
+    let index = &defining.indexes.as_ref().expect("it has one").indexes[0];
+    let entry = index.entry(b"k", b"").expect("the key has that part");
+    group.entry(Command::Settings(vec![defining]));
+    group.entry(Command::Settings(vec![settings(REVISION_DELETED, &[])]));
+    let plan = SplitShard { rules: EntityRules::default(), ..plan() };
+    let (parent, _, child) = split(&group, members(), plan);
+    let keeps = |half: &GroupState| {
+        half.arc_filter().expect("the rule is known")(hidden_keyspace(KEYSPACE), &entry[..])
+    };
+    assert_ne!(keeps(&parent), keeps(&child.expect("a child").state));
 }
 
 #[test]
@@ -306,8 +324,13 @@ fn merge_combines_both_states() {
     let theirs = right.write(upper(id));
     right.write(upper(right.id(2, 1)));
     for group in [&mut left, &mut right] {
-        let short =
-            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        let short = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 0,
+            revision: 1,
+            change_log_off: false,
+            indexes: None,
+        };
         group.entry(Command::Settings(vec![short]));
     }
     // The retention is five seconds, so `low` is below the right group's GC threshold.
@@ -438,6 +461,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::Import(_) => 14,
         Command::EndImports => 15,
         Command::Steps(_) => 16,
+        Command::IndexStep(_) => 17,
     }
 }
 
@@ -468,10 +492,19 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
             history_ms: 1,
             revision: 99,
             change_log_off: false,
+            indexes: None,
         }]),
         Command::Pin(Pin { keyspace: KEYSPACE, version: now_ms << 16, until_ms: now_ms + 100_000 }),
         Command::Split(SplitShard { planned: PLANNED, at: AT + 1, ..plan() }),
         Command::Absorb(plan_to_absorb(group)),
+        Command::IndexStep(coracle_raft::command::IndexStep {
+            keyspace: KEYSPACE,
+            index: 1,
+            clears: true,
+            start: Bytes::new(),
+            end: Bytes::new(),
+            limit: 1,
+        }),
         Command::StartLog,
         Command::Holds { read_at: 1, holds: Vec::new() },
         Command::BeginImports,
@@ -495,7 +528,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
     for (merge, epoch) in [(7, epoch - 1), (7, epoch + 1), (8, epoch)] {
         all.push(Command::Thaw(EndMerge { merge, epoch }));
     }
-    assert_eq!(all.iter().map(kind_of).collect::<BTreeSet<_>>(), (0..=16).collect());
+    assert_eq!(all.iter().map(kind_of).collect::<BTreeSet<_>>(), (0..=17).collect());
     all
 }
 
@@ -590,8 +623,13 @@ fn imports_go_on_across_a_merge_and_a_split() {
     let outcome = |group: &mut TestGroup, command| group.entry(command).remove(0).outcome;
     let (mut left, mut right) = neighbours();
     for (group, arc, position) in [(&mut left, (0, AT), 10), (&mut right, (AT, 0), 20)] {
-        let settings =
-            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        let settings = Settings {
+            keyspace: KEYSPACE,
+            history_ms: 0,
+            revision: 1,
+            change_log_off: false,
+            indexes: None,
+        };
         group.entry(Command::Settings(vec![settings]));
         group.entry(Command::BeginImports);
         assert!(matches!(outcome(group, import(arc, position)), Outcome::Applied { .. }));

@@ -75,13 +75,16 @@ impl Door {
         self.admit_alone(rights, call).await.map(drop)
     }
 
-    /// Admits a call that is neither served nor audited here. Returns it with its keyspace.
+    /// Admits a call that is neither served nor audited here. Returns it as its grants see it, with
+    /// its keyspace.
     async fn admit_alone(&self, rights: &Rights, call: Call) -> Result<(Call, u32), Fault> {
         let (mut pass, mut run) = (Pass::new(self.router().admission(), Some(rights)), vec![call]);
         pass.skips_audit = true;
         self.admit(&mut pass, &mut run).await?;
         pass.refused.pop().map(|(_, refusal)| refusal).transpose()?;
-        run.pop().zip(pass.keyspace).ok_or_else(mismatched)
+        let (mut call, keyspace) = run.pop().zip(pass.keyspace).ok_or_else(mismatched)?;
+        call.operation = pass.scan.take().map_or(call.operation, |scan| *scan);
+        Ok((call, keyspace))
     }
 
     async fn serve_lone(&self, rights: Option<&Rights>, call: Call) -> Result<Answer, Fault> {

@@ -25,8 +25,12 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::context::NodeContext;
 use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
+use super::operator::replica_statuses;
+use super::peer_fills::PeerFills;
+use crate::rpc::admin::Operator;
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
 
@@ -157,7 +161,7 @@ fn forwarded(response: Result<Bytes, TransportError>) -> Result<Bytes, ForwardEr
 
 /// Shard map source that rereads the local meta replica, if there is one. The controller pushes
 /// maps to all nodes anyway.
-pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>);
+pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>, pub(super) Arc<Gossip>);
 
 impl coracle_server_base::shard_map::MapSource for LocalMapSource {
     fn refresh(&self) -> BoxFuture<'static, ()> {
@@ -170,6 +174,10 @@ impl coracle_server_base::shard_map::MapSource for LocalMapSource {
             }
         }
         .boxed()
+    }
+
+    fn may_be_behind(&self) -> bool {
+        self.1.has_peer_with_newer_map() || self.0.is_isolated()
     }
 }
 
@@ -252,8 +260,12 @@ impl PeerCommands for CommandsOverTransport {
     }
 }
 
-/// Creates and changes keyspaces through the meta group's leader.
-pub(super) struct ControllerKeyspaces(pub(super) Arc<ControlPlane>);
+/// Creates and changes keyspaces through the meta group's leader, and asks nodes for their replicas.
+pub(super) struct ControllerKeyspaces(
+    pub(super) Arc<ControlPlane>,
+    pub(super) Arc<NodeContext>,
+    pub(super) Arc<PeerFills>,
+);
 
 impl Keyspaces for ControllerKeyspaces {
     fn create(
@@ -284,5 +296,37 @@ impl Keyspaces for ControllerKeyspaces {
         let control = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
         async move { control.delete_keyspace(request, deadline).await }.boxed()
+    }
+
+    fn create_index(
+        &self,
+        request: v1::CreateIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        let control = self.0.clone();
+        async move { control.create_index(request, ctx.deadline).await }.boxed()
+    }
+
+    fn drop_index(
+        &self,
+        request: v1::DropIndexRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Index, Fault>> {
+        let control = self.0.clone();
+        async move { control.drop_index(request, ctx.deadline).await }.boxed()
+    }
+
+    fn replicas_on(&self, node: NodeId) -> BoxFuture<'static, Arc<[v1::GroupStatus]>> {
+        let (ctx, fills, called_at) = (self.1.clone(), self.2.clone(), Instant::now());
+        async move {
+            match ctx.member().filter(|member| member.identity.node == node) {
+                Some(member) => Arc::from(replica_statuses(&member)),
+                None => {
+                    let fetch = async { ctx.status_of(node).await.ok().map(|it| it.groups) };
+                    fills.get(node, called_at, fetch).await
+                }
+            }
+        }
+        .boxed()
     }
 }

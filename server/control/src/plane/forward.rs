@@ -108,7 +108,7 @@ impl ControlPlane {
     }
 
     /// Returns whether the meta group has voters on other nodes, and this node reaches none.
-    fn is_isolated(&self) -> bool {
+    pub fn is_isolated(&self) -> bool {
         let Some(map) = self.map.current() else { return false };
         let local_id = self.identity_store.identity().map(|(_, node)| node);
         let voters = map.meta().voters().map(|replica| replica.node);
@@ -134,6 +134,9 @@ fn is_mutation(kind: &Kind) -> bool {
             admin.kind,
             Some(Elastic::Plan(_) | Elastic::Operations(_) | Elastic::GetScale(_))
         ),
+        Kind::DropIndex(body) => {
+            !v1::DropIndexRequest::decode(body.clone()).is_ok_and(|it| it.validate_only)
+        }
         Kind::Compare(call) => matches!(call.kind, Some(peer::compare::Kind::Rebuild(_))),
         Kind::AccessCall(call) => {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))

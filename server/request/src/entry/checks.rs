@@ -7,7 +7,7 @@ use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, queue_keys};
-use coracle_server_security::access::{Need, Rights};
+use coracle_server_security::access::{Keys, Need, Rights};
 
 use super::grants::{check_grants, keyspace_name};
 use crate::call::Call;
@@ -17,6 +17,7 @@ use crate::call::fields::{name_of, request_id};
 use crate::call::growth::{grows, names_consumers};
 use crate::call::request_ids::missing_request_id;
 use crate::route::Router;
+use crate::scan::query;
 
 /// The keyspaces of a run, by their ids.
 #[derive(Default)]
@@ -25,19 +26,32 @@ pub(super) struct Keyspaces {
     pub(super) first: Option<u32>,
     /// A commit's items, as one operation for each of their keyspaces.
     shares: Vec<(Operation, u32)>,
+    /// A query, as the scan of all keys that it may return.
+    pub(super) scan: Option<Box<Operation>>,
 }
 
 impl Keyspaces {
     /// Looks up the keyspaces of a run's first call. A commit has its run to itself, and keeps
-    /// their ids if grants on them admit it.
+    /// their ids if grants on them admit it. So has a query, which keeps the id of its index.
     pub(super) async fn of(
         router: &Router,
         rights: &Rights,
-        Call { operation, ctx, .. }: &mut Call,
+        Call { operation, bytes, ctx, .. }: &mut Call,
     ) -> Result<Keyspaces, Fault> {
         let Operation::Commit(commit) = operation else {
             let first = keyspace_of(router, rights, operation, ctx).await?;
-            return Ok(Keyspaces { first, shares: Vec::new() });
+            let bound = match operation {
+                Operation::Scan(scan) if scan.index.is_some() => {
+                    let bound = Box::pin(query::bind(router, scan, ctx)).await;
+                    Some(bound.map(|scan| Box::new(Operation::Scan(scan))))
+                }
+                _ => None,
+            };
+            if let (Some(Err(_)), Some(keyspace)) = (&bound, first) {
+                check_failed_query(router, rights, operation, keyspace, *bytes)?;
+            }
+            let scan = bound.transpose()?;
+            return Ok(Keyspaces { first, shares: Vec::new(), scan });
         };
         limits::check_commit(&commit.items)?;
         let mut by_name: BTreeMap<&str, v1::CommitRequest> = BTreeMap::new();
@@ -54,7 +68,7 @@ impl Keyspaces {
         let ids: Vec<u32> = commit.items.iter().map(|item| by_id[&*item.keyspace]).collect();
         let first = ids.first().copied();
         commit.keyspace_ids = if rights.is_restricted() { ids } else { Vec::new() };
-        Ok(Keyspaces { first, shares })
+        Ok(Keyspaces { first, shares, scan: None })
     }
 
     /// Returns what an operation does in each keyspace.
@@ -62,6 +76,7 @@ impl Keyspaces {
         &'a self,
         operation: &'a Operation,
     ) -> impl Iterator<Item = (&'a Operation, u32)> {
+        let operation = self.scan.as_deref().unwrap_or(operation);
         let whole = self.first.filter(|_| self.shares.is_empty()).map(|id| (operation, id));
         whole.into_iter().chain(self.shares.iter().map(|(share, id)| (share, *id)))
     }
@@ -79,6 +94,23 @@ async fn keyspace_of(
         Reason::NotAllowed => rights.report_refusal(name_of(operation), name, fault),
         _ => fault,
     })
+}
+
+/// Checks and charges a query that has no valid range. Any grant to scan in its keyspace suffices to
+/// learn what is wrong with it.
+fn check_failed_query(
+    router: &Router,
+    rights: &Rights,
+    query: &Operation,
+    keyspace: u32,
+    bytes: u64,
+) -> Result<(), Fault> {
+    if !rights.scans_some_of(keyspace) {
+        let (keyspace_name, keys) = (keyspace_name(query).unwrap_or(""), Keys::Prefix(b""));
+        let need = Need { role: Role::Scan, keyspace, keyspace_name, keys };
+        rights.authorize(name_of(query), &need)?;
+    }
+    charge(router, rights, query, keyspace, bytes)
 }
 
 /// Checks a call's grants, charges it to its caller's limits, and binds it to both.
