@@ -36,7 +36,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     }
 }
 
-/// Builds the finding. It names no field, since whoever may monitor the cluster can read it.
+/// Builds the finding. It names no field, since any caller with the role `monitor` can read it.
 fn describe(keyspace: &v1::Keyspace, index: &v1::Index, unfilled: &[Unfilled<'_>]) -> Draft {
     let subject = format!("index {} of keyspace {}", index.name, keyspace.name);
     let is_closed = keyspace.fence != 0;

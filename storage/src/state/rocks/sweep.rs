@@ -60,8 +60,8 @@ impl RocksEngine {
         Err(failed("compactions repeatedly left old versions"))
     }
 
-    /// See [`Engine::rewrite_manifest`](crate::state::Engine::rewrite_manifest). RocksDB cannot
-    /// be told to, but begins a new manifest when it adds a file to one that is at its limits.
+    /// See [`Engine::rewrite_manifest`](crate::state::Engine::rewrite_manifest). RocksDB has no
+    /// call for that, but begins a new manifest when it adds a file to one that is at its limits.
     pub(super) fn roll_manifest(&self) -> Result<(), Error> {
         let set_limits = |bytes: usize, percent: u32| {
             let (bytes, percent) = (bytes.to_string(), percent.to_string());
