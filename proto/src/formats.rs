@@ -25,6 +25,8 @@ pub const INDEXES: u32 = 7;
 pub const APPENDS: u32 = 7;
 /// Adds the writes with an absolute expiry.
 pub const EXPIRES_AT: u32 = 7;
+/// Adds the messages that send a snapshot file by file, so that it can resume.
+pub const RESUMED_SNAPSHOTS: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 
