@@ -27,6 +27,8 @@ pub const APPENDS: u32 = 7;
 pub const EXPIRES_AT: u32 = 7;
 /// Adds the messages that send a snapshot file by file, so that it can resume.
 pub const RESUMED_SNAPSHOTS: u32 = 7;
+/// Adds the page of changes for several ranges, to which a leader of 0.6.0 adds the keys between.
+pub const SHARED_PAGES: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 
