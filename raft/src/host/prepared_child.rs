@@ -22,6 +22,9 @@ use crate::types::ShardId;
 /// Lifetime of an unused prepared store; the split is proposed as soon as all replicas are ready.
 /// The store pins files that the parent may have replaced.
 const PREPARED_TTL: Duration = Duration::from_secs(10);
+/// Unflushed bytes from which the parent flushes before its backlog begins. The writes during so
+/// long a flush could exceed the backlog's limit.
+const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 
 impl Host {
     /// Prepares the store for a child replica of this shard. Idempotent. Continues if the caller
@@ -56,6 +59,10 @@ impl Host {
         let (parent, dir) = (group.state().clone(), store_dir(&self.shards_dir, child.0));
         let engines = self.context.engines.clone();
         let create = move || {
+            if parent.unflushed_bytes() >= EARLY_FLUSH_BYTES {
+                // The checkpoint flushes too, and reports a failure.
+                let _ = parent.flush();
+            }
             let failed = |error| Error::io(&dir, error);
             let copied = || {
                 let store =

@@ -215,6 +215,11 @@ impl SpaceManager {
         self.flushes.lock().retain(|flush| flush.dir != dir || flush.last_seq > last_seq);
     }
 
+    /// Returns the free bytes, or 0 if they are unknown.
+    pub(crate) fn free_bytes(&self, dir: &Path) -> u64 {
+        self.fs.space(dir).map_or(0, |space| space.free_bytes)
+    }
+
     /// Fails if the disk has no space for `bytes`.
     pub(crate) fn check(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {

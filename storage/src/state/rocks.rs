@@ -12,8 +12,8 @@ use coracle_storage_env::fs::{Fs, RealFs};
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedOptions, DB, Env, ErrorKind, FlushOptions, LiveFile, Options, ReadOptions,
-    WriteBatch, WriteOptions, properties,
+    DB, Env, ErrorKind, FlushOptions, LiveFile, Options, ReadOptions, WriteBatch, WriteOptions,
+    properties,
 };
 
 use crate::encryption::Encryption;
@@ -38,15 +38,17 @@ use crate::state::rocks_checkpoint::CheckpointView;
 use crate::state::rocks_filter::FilterFactory;
 use crate::state::rocks_manifest;
 use crate::state::rocks_options::{
-    PROTECTION_BYTES, RocksResources, SharedCounter, StateOptions, WriteBuffer,
+    PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer, verifying_table_options,
 };
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 use crate::state::write_attempt::WriteAttempt;
+use share::Share;
 
 mod change_log;
 mod compact;
 mod rewrite;
+mod share;
 mod sweep;
 mod try_write;
 
@@ -156,8 +158,8 @@ impl RocksEngines {
             env.configure(&mut options);
         }
         options.create_if_missing(create);
-        let (open_files_max, _file_share) = self.resources.share_files();
-        options.set_max_open_files(open_files_max);
+        let share = Share::new(&self.resources);
+        options.set_max_open_files(share.open_files() as i32);
         let (db_slot, failure) = (Arc::new(OnceLock::new()), Arc::new(BackgroundError::default()));
         let factory = FilterFactory { filter: filter.clone(), db: db_slot.clone() };
         options.set_compaction_filter_factory(factory);
@@ -187,10 +189,10 @@ impl RocksEngines {
         Ok(RocksEngine {
             db,
             write_buffer: self.resources.write_buffer(dir),
-            _file_share,
+            share,
             dir: dir.to_path_buf(),
             space: self.space.clone(),
-            reserve_bytes: self.resources.reserve_bytes,
+            reserve_bytes: self.resources.settings.reserve_bytes,
             failure,
             fs: self.fs.clone(),
             filter,
@@ -308,7 +310,7 @@ impl Engines for RocksEngines {
 struct RocksEngine {
     db: Arc<OpenDb>,
     write_buffer: WriteBuffer,
-    _file_share: SharedCounter,
+    share: Share,
     dir: PathBuf,
     space: Option<SpaceManager>,
     /// See [`StateOptions::reserve_bytes`].
@@ -689,7 +691,12 @@ impl Engine for RocksEngine {
         let l0_files = self.property(&properties::num_files_at_level(0));
         let pending_bytes = self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES);
         self.write_buffer.throttle.set_backlog(l0_files, pending_bytes);
-        self.known_failure()
+        self.known_failure()?;
+        // RocksDB applies options even if it fails to store them, as on a full disk.
+        if let Err(error) = self.follow_share(self.property(properties::LIVE_SST_FILES_SIZE)) {
+            tracing::debug!(dir = %self.dir.display(), %error, "failed to store new options");
+        }
+        Ok(())
     }
 
     fn known_failure(&self) -> Result<(), Error> {
@@ -708,11 +715,8 @@ impl Engine for RocksEngine {
             return image::verify(&*self.fs, dir);
         }
         rocks_manifest::check(dir, self.encrypted.as_ref())?;
-        // Disable the cache, so that the files themselves are read.
-        let mut table = BlockBasedOptions::default();
-        table.disable_cache();
         let mut options = Options::default();
-        options.set_block_based_table_factory(&table);
+        options.set_block_based_table_factory(&verifying_table_options());
         options.set_max_open_files(VERIFY_FILES_MAX);
         if let Some(env) = &self.encrypted {
             env.configure(&mut options);

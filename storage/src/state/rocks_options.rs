@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, Env, LogLevel, LruCacheOptions,
-    Options, SliceTransform, SstPartitionerFactory, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedPinningTier, Cache, DBCompactionStyle,
+    DBCompressionType, Env, LogLevel, LruCacheOptions, Options, SliceTransform,
+    SstPartitionerFactory, WriteBufferManager,
 };
 
 use crate::error::Error;
@@ -36,8 +37,8 @@ pub struct StateOptions {
     /// Total write rate of flushes and compactions, which leaves disk time for log syncs; 0 means
     /// unlimited.
     pub write_bytes_per_second: u64,
-    /// Open file limit per database. Above it files are closed and reopened, which costs several
-    /// times as much as a read. The default covers a shard of 64 GiB.
+    /// Open file limit with which a database opens; a large one raises it (`rocks::share`). Above
+    /// it files are closed and reopened, which costs several times as much as a read.
     pub open_files_max: u32,
     /// Limit on the sum of those limits. A database that opens beyond it keeps few files open.
     pub open_files_total: u64,
@@ -88,13 +89,17 @@ impl StateOptions {
         self.memory_bytes / 4
     }
 
-    /// Returns the size of one write buffer: the most at which all buffers of a lone busy database
-    /// fit into the budget above the minimum. Larger flushes need fewer compactions. At most
-    /// 32 MiB: larger ones flush slowly and give no better files.
+    /// Returns the size of a write buffer until its database is large (`rocks::share`). Larger
+    /// flushes need fewer compactions, but a small database gains little beyond 32 MiB.
     pub fn write_buffer_bytes(&self) -> u64 {
+        self.lone_write_buffer_bytes().clamp(MIB / 2, 32 * MIB)
+    }
+
+    /// Returns the size at which all write buffers of a lone busy database fit into the budget
+    /// above the minimum.
+    pub(crate) fn lone_write_buffer_bytes(&self) -> u64 {
         let memory_bytes = self.memory_bytes.saturating_sub(MEMORY_BYTES_MIN);
-        let budget = StateOptions { memory_bytes, ..*self }.write_buffers_bytes();
-        (budget / WRITE_BUFFERS_MAX).clamp(MIB / 2, 32 * MIB)
+        StateOptions { memory_bytes, ..*self }.write_buffers_bytes() / WRITE_BUFFERS_MAX
     }
 
     fn check(&self) -> Result<(), Error> {
@@ -112,22 +117,25 @@ impl StateOptions {
     }
 }
 
-/// RocksDB's own limits on all write buffers and on the compaction backlog; never reached.
+/// RocksDB's own limit on all write buffers; never reached.
 const UNLIMITED_BYTES: usize = 1 << 50;
 /// Minimum memory budget. The fixed overhead of open databases would exceed a smaller one.
 const MEMORY_BYTES_MIN: u64 = 16 * MIB;
 
 /// Bits of bloom filter per key: about 1 % of the seeks for absent keys read a block.
 const BLOOM_BITS: f64 = 10.0;
-/// Smallest part of the block cache that has its own lock. A file of small keys has a filter of
-/// several MiB, and one that does not fit its part is read from disk for every lookup.
+/// Smallest part of the block cache that has its own lock. In the files of 0.6.0 and earlier, the
+/// filter is one block of up to several MiB. If it does not fit its part, every lookup reads it.
 const CACHE_SHARD_BYTES_MIN: u64 = 16 * MIB;
 /// Most such parts, as in RocksDB's default.
 const CACHE_SHARDS_MAX: u64 = 64;
 /// Larger than RocksDB's 4 KiB: fewer index entries to cache, better compression, one read on any
 /// disk.
 const BLOCK_BYTES: usize = 16 << 10;
-/// Memtables per write buffer (see [`WriteBuffer`]). More would slow down reads.
+/// Size of the cache with which a checkpoint is verified. The partitions of the few files that are
+/// open meanwhile may exceed it.
+const VERIFY_CACHE_BYTES: usize = 1 << 20;
+/// Memtables per write buffer of the initial size (see [`WriteBuffer`]). Each slows down seeks.
 const MEMTABLES_PER_BUFFER: u64 = 8;
 /// Arena blocks per memtable. RocksDB allocates a whole block for the first record and seals the
 /// memtable within the last block.
@@ -172,8 +180,8 @@ const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
 /// The open files of a database are divided among four locks. Each has a fixed share of the limit,
 /// so RocksDB's 64 would close files long before the limit is reached.
 const OPEN_FILES_SHARD_BITS: i32 = 2;
-/// Open files of a database that gets no share of [`StateOptions::open_files_total`]. The limits of
-/// the others cannot shrink while they are open, and a lack of file handles stops the node.
+/// Open files of a database that gets no share of [`StateOptions::open_files_total`]. The others
+/// keep the limits with which they opened, and a lack of file handles stops the node.
 const UNSHARED_FILES_MAX: u64 = 128;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
@@ -194,20 +202,17 @@ pub(crate) struct RocksResources {
     cache: Cache,
     rows: Arc<RowCache>,
     write_buffers: WriteBufferManager,
-    /// Size limits of one write buffer and of all together.
-    write_buffer_bytes: [u64; 2],
+    pub(crate) settings: StateOptions,
+    /// Bytes of the files of all databases.
+    stored: Arc<AtomicU64>,
     /// Totals over all databases, see [`WriteBuffer`].
     written: Arc<AtomicU64>,
     deferred: Arc<AtomicU64>,
     /// See [`WriteThrottle::new`].
     sleepers: Arc<AtomicU64>,
     pub(crate) waits: Arc<Mutex<WriteWaits>>,
-    /// Open file limits of one database and of all together, and the sum of the shares given out.
-    open_files_max: [u64; 2],
+    /// Sum of the shares of open files given out.
     shared_files: Arc<AtomicU64>,
-    /// See [`StateOptions::reserve_bytes`].
-    pub(crate) reserve_bytes: u64,
-    seed: u64,
 }
 
 /// One database's write buffer. It consists of memtables that RocksDB seals on its own and flushes
@@ -216,9 +221,13 @@ pub(crate) struct RocksResources {
 pub(crate) struct WriteBuffer {
     manager: WriteBufferManager,
     /// Size limit of one write buffer.
-    bytes_max: u64,
-    /// Size at which this one is flushed.
-    flush_at: u64,
+    bytes_max: AtomicU64,
+    /// Percentage of that limit at which this one is flushed.
+    flushed_at_percent: u64,
+    /// Flushed write buffers that fill level 0.
+    level_zero_files: u64,
+    /// Size of a memtable, which never changes.
+    memtable_max: u64,
     /// Size limit of all write buffers together.
     total_max: u64,
     /// Bytes written since the last flush started.
@@ -233,6 +242,16 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Changes the size limit, and returns the size of level 1 that suits it.
+    pub(crate) fn resize(&self, bytes_max: u64) -> u64 {
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
+        level_one_bytes(self.level_zero_files, bytes_max)
+    }
+
     /// Returns whether to flush at a size of `bytes`. Over the global limit each writer flushes its
     /// own buffer, unless that is small (the host handles those) or it `is_flushing` already, since
     /// several flushes would stall its writes.
@@ -242,13 +261,14 @@ impl WriteBuffer {
         // If half of the memory is already being flushed, more flushes would not help.
         let is_over_budget = active > self.total_max / 8 * 7
             || (total >= self.total_max && active >= self.total_max / 2);
-        let is_small = bytes < (self.bytes_max / 16).min(self.total_max / 128);
-        bytes >= self.flush_at || (is_over_budget && !is_small && !is_flushing())
+        let is_small = bytes < (self.bytes_max() / 16).min(self.total_max / 128);
+        let flush_at = self.bytes_max() / 100 * self.flushed_at_percent;
+        bytes >= flush_at || (is_over_budget && !is_small && !is_flushing())
     }
 
     /// Returns whether flushes are falling behind, given the `unflushed` bytes.
     pub(crate) fn has_flush_backlog(&self, unflushed: u64) -> bool {
-        unflushed >= (WRITE_BUFFERS_MAX - 1) * self.bytes_max
+        unflushed >= (WRITE_BUFFERS_MAX - 1) * self.bytes_max()
     }
 
     /// Sleeps as the throttle demands for a write of `bytes`.
@@ -277,7 +297,7 @@ impl WriteBuffer {
 
     /// Records the active memtable's size as RocksDB reports it, if it does.
     pub(crate) fn set_allocated(&self, bytes: Option<u64>) {
-        let bytes = bytes.unwrap_or(memtable_bytes(self.bytes_max));
+        let bytes = bytes.unwrap_or(self.memtable_max);
         self.allocated_max.store(bytes, Ordering::Relaxed);
     }
 
@@ -297,8 +317,7 @@ impl WriteBuffer {
     /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
     /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
     pub(crate) fn may_seal(&self, allocated: u64, added: u64) -> bool {
-        let memtable_max = memtable_bytes(self.bytes_max);
-        allocated + added / 3 * 4 + 3 * (memtable_max / ARENA_BLOCKS) > memtable_max
+        allocated + added / 3 * 4 + 3 * (self.memtable_max / ARENA_BLOCKS) > self.memtable_max
     }
 }
 
@@ -322,7 +341,7 @@ impl SharedCounter {
         self.local.load(Ordering::Relaxed)
     }
 
-    fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
 }
@@ -336,6 +355,12 @@ impl Drop for SharedCounter {
 /// Returns the memtable size for a write buffer of `bytes_max`.
 fn memtable_bytes(bytes_max: u64) -> u64 {
     (bytes_max / MEMTABLES_PER_BUFFER).max(MEMTABLE_BYTES_MIN)
+}
+
+/// Sizes level 1 like a full level 0. A smaller one would trigger compaction before the file count
+/// does. A larger one would cost writes: each level 0 compaction rewrites all of it.
+fn level_one_bytes(level_zero_files: u64, write_buffer_bytes: u64) -> u64 {
+    level_zero_files * write_buffer_bytes.max(LEVEL_ZERO_FILE_BYTES_MIN)
 }
 
 impl RocksResources {
@@ -390,22 +415,18 @@ impl RocksResources {
             prefix,
             Some(has_prefix),
         ));
-        let write_buffer_bytes = [bytes_max, settings.write_buffers_bytes()];
-        let (written, deferred, seed) = (Arc::default(), Arc::default(), settings.seed);
         Ok(RocksResources {
             options,
             cache,
             rows,
             write_buffers,
-            write_buffer_bytes,
-            written,
-            deferred,
+            settings: *settings,
+            stored: Arc::default(),
+            written: Arc::default(),
+            deferred: Arc::default(),
             sleepers: Arc::default(),
             waits: Arc::default(),
-            open_files_max: [settings.open_files_max.into(), settings.open_files_total],
             shared_files: Arc::default(),
-            reserve_bytes: settings.reserve_bytes,
-            seed,
         })
     }
 
@@ -414,18 +435,22 @@ impl RocksResources {
         let mut options = self.options.clone();
         let (files, _) = self.jittered_triggers(dir);
         options.set_level_zero_file_num_compaction_trigger(files);
-        // Size level 1 like a full level 0. A smaller one would trigger compaction before the file
-        // count does. A larger one would cost writes: each level 0 compaction rewrites all of it.
-        let file_bytes = self.write_buffer_bytes[0].max(LEVEL_ZERO_FILE_BYTES_MIN);
-        options.set_max_bytes_for_level_base(files as u64 * file_bytes);
+        let bytes = level_one_bytes(files as u64, self.settings.write_buffer_bytes());
+        options.set_max_bytes_for_level_base(bytes);
         options
+    }
+
+    /// Returns the counter for the bytes of another database's files.
+    pub(crate) fn count_stored(&self) -> SharedCounter {
+        SharedCounter::new(&self.stored)
     }
 
     /// Returns the open file limit of another database, and the share to hold while it is open.
     pub(crate) fn share_files(&self) -> (i32, SharedCounter) {
-        let ([each, total], share) = (self.open_files_max, SharedCounter::new(&self.shared_files));
+        let each = u64::from(self.settings.open_files_max);
+        let share = SharedCounter::new(&self.shared_files);
         share.set(each);
-        if share.total() <= total {
+        if share.total() <= self.settings.open_files_total {
             return (each as i32, share);
         }
         share.set(0);
@@ -436,7 +461,7 @@ impl RocksResources {
     /// `dir`.
     fn jittered_triggers(&self, dir: &Path) -> (i32, u64) {
         let dir = u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes()));
-        let mut rng = SmallRng::seed_from_u64(self.seed ^ dir);
+        let mut rng = SmallRng::seed_from_u64(self.settings.seed ^ dir);
         (rng.random_range(LEVEL_ZERO_FILES), rng.random_range(FLUSHED_AT_PERCENT))
     }
 
@@ -454,13 +479,15 @@ impl RocksResources {
 
     /// Creates the write buffer accounting for the database in `dir`.
     pub(crate) fn write_buffer(&self, dir: &Path) -> WriteBuffer {
-        let [bytes_max, total_max] = self.write_buffer_bytes;
-        let (_, percent) = self.jittered_triggers(dir);
+        let bytes_max = self.settings.write_buffer_bytes();
+        let (files, flushed_at_percent) = self.jittered_triggers(dir);
         WriteBuffer {
             manager: self.write_buffers.clone(),
-            bytes_max,
-            flush_at: bytes_max / 100 * percent,
-            total_max,
+            bytes_max: AtomicU64::new(bytes_max),
+            flushed_at_percent,
+            level_zero_files: files as u64,
+            memtable_max: memtable_bytes(bytes_max),
+            total_max: self.settings.write_buffers_bytes(),
             written: SharedCounter::new(&self.written),
             deferred: SharedCounter::new(&self.deferred),
             allocated_max: AtomicU64::new(memtable_bytes(bytes_max)),
@@ -502,9 +529,10 @@ fn set_lsm_options(options: &mut Options) {
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
     // RocksDB must never delay a write: async threads make some of them. `WriteThrottle` limits the
-    // backlog instead.
-    options.set_soft_pending_compaction_bytes_limit(UNLIMITED_BYTES);
-    options.set_hard_pending_compaction_bytes_limit(UNLIMITED_BYTES);
+    // backlog instead. With any limit here, RocksDB would also give a database only one compaction
+    // thread until it is far behind.
+    options.set_soft_pending_compaction_bytes_limit(0);
+    options.set_hard_pending_compaction_bytes_limit(0);
     // The compaction filter is correct only with a single pass over a compaction's keys (see
     // `filter`).
     options.set_max_subcompactions(1);
@@ -528,6 +556,20 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // A file of tiny values has a filter of many MiB. In partitions, a lookup reads and caches only
+    // one block of it. The lists of the partitions stay in memory while their file is open.
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_metadata_block_size(BLOCK_BYTES);
+    table.set_pin_top_level_index_and_filter(true);
+    table
+}
+
+/// Returns the table options for verifying a checkpoint, with a new cache so that its files are
+/// read. RocksDB's verification skips the partitions of filters, unless it has to pin them.
+pub(crate) fn verifying_table_options() -> BlockBasedOptions {
+    let mut table = table_options(&Cache::new_lru_cache(VERIFY_CACHE_BYTES));
+    table.set_partition_pinning_tier(BlockBasedPinningTier::All);
     table
 }
 
@@ -578,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_small_block_cache_holds_the_largest_filter() {
+    fn each_part_of_a_small_block_cache_holds_a_large_old_filter() {
         assert_eq!([12, 80, 1_024, 65_536].map(|mib| cache_shard_bits(mib * MIB)), [0, 2, 6, 6]);
     }
 

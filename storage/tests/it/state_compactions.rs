@@ -5,11 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_storage::Error;
-use coracle_storage::state::{Batch, Engines, Kind, OpenState, RocksEngines, StateOptions, key};
+use coracle_storage::state::{
+    Batch, Engine, Engines, Kind, OpenState, RocksEngines, StateOptions, key,
+};
 use coracle_storage_env::fs::{Fs, RealFs, read_file};
 
 use crate::state_engine::put;
-use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};
+use crate::state_harness::{ALL, EngineKind, StoreHarness, dump, flip_byte_in_place};
 
 /// The only file spans the range but has no key in it, so RocksDB rightly skips it.
 #[test]
@@ -140,4 +142,55 @@ fn a_store_about_to_be_closed_is_not_compacted() {
         engine.flush().expect("flushes still work");
         engine.health().expect("nothing has failed");
     }
+}
+
+/// Returns a store with one file of tiny values, whose filter has 500 KB.
+fn tiny_values(harness: &StoreHarness) -> Arc<dyn Engine> {
+    let engine = harness.open("1");
+    for thousand in 0..400_u32 {
+        let mut batch = Batch::new();
+        for number in thousand * 1_000..(thousand + 1) * 1_000 {
+            batch.put(key::data(1, &(2 * number).to_be_bytes(), 1), "1");
+        }
+        engine.write(batch).expect("a write");
+    }
+    engine.compact(None).expect("a compaction");
+    engine
+}
+
+#[test]
+fn lookup_caches_only_a_part_of_the_filter() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    drop(tiny_values(&harness));
+    let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
+    let engines = engines.expect("valid options");
+    let engine = engines.open(&harness.dir("1"), OpenState { create: false }).expect("it exists");
+    let prefix = |number: u32| key::data_prefix(1, &number.to_be_bytes());
+    let (before, first) = (engines.memory().cache_bytes, prefix(1_000));
+    assert_eq!(engine.first_cached(&first, &first).expect("a miss is no error"), None);
+    let found = engine.first(&first, &first).expect("readable");
+    assert!(found.is_some());
+    assert_eq!(engine.first_cached(&first, &first).expect("readable"), Some(found));
+    let after = engines.memory().cache_bytes;
+    assert!(after < before + (100 << 10), "from {before} to {after} bytes");
+    for number in (0..800_000).step_by(101) {
+        let found = engine.first(&prefix(number), &prefix(number)).expect("readable");
+        assert_eq!(found.is_some(), number % 2 == 0, "key {number}");
+    }
+}
+
+#[test]
+fn damaged_filter_is_found_in_a_checkpoint() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let (engine, checkpoint) = (tiny_values(&harness), harness.dir("1.checkpoint"));
+    engine.checkpoint(&checkpoint).expect("a checkpoint");
+    engine.verify_checkpoint(&checkpoint).expect("the checkpoint is intact");
+    let names = RealFs.read_dir(&checkpoint).expect("a listing").into_iter();
+    let tables = names.filter(|name| name.ends_with(".sst")).map(|name| checkpoint.join(name));
+    let sized = tables.map(|table| (read_file(&RealFs, &table).expect("a file").len(), table));
+    let (len, largest) = sized.max().expect("a table");
+    // Only the index and a few properties follow the filter.
+    flip_byte_in_place(&RealFs, &largest, len - 200_000);
+    let found = engine.verify_checkpoint(&checkpoint);
+    assert!(matches!(found, Err(Error::Corruption { .. })), "{found:?}");
 }
