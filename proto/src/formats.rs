@@ -29,6 +29,8 @@ pub const EXPIRES_AT: u32 = 7;
 pub const RESUMED_SNAPSHOTS: u32 = 7;
 /// Adds the page of changes for several ranges, to which a leader of 0.6.0 adds the keys between.
 pub const SHARED_PAGES: u32 = 7;
+/// Adds the page of a whole ring, which a node of 0.6.0 would serve from a shard that has split.
+pub const SHORT_SCANS: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 

@@ -206,8 +206,14 @@ fn selected(cmd: &Mutants) -> Vec<Mutant> {
     // `proposes-retries-again` only delays a write: clients and forwarding nodes double their
     // attempts until one outlasts a slow commit. A test of `raft` counts its surplus entries.
     // `import-passes-threshold` needs a load that stalls for an hour, as in the model of imports.
-    let others =
-        [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain, Mutant::ImportPassesThreshold];
+    let others = [
+        Mutant::ReportsUnstoredAbort,
+        Mutant::ProposesRetriesAgain,
+        Mutant::ImportPassesThreshold,
+        Mutant::ListsPastLocks,
+        Mutant::ListsExpiredKeys,
+        Mutant::ListsPartOfRing,
+    ];
     let is_scripted = |it: &Mutant| {
         let is_simulated = OF_ONE_ENTRY.contains(it) || OF_ROUNDS.contains(it);
         (Mutant::OF_STEPS.contains(it) && !is_simulated) || others.contains(it)

@@ -73,6 +73,14 @@ mutants! {
     LeaseOutlivesTransfer = "lease-outlives-transfer",
     /// A leader chooses a scan's version without checking that it still leads.
     ChoosesWithoutLease = "chooses-without-lease",
+    /// A short scan reads a replica's state without asking how fresh it is.
+    ListsUnconfirmed = "lists-unconfirmed",
+    /// A short scan reads at the clock that it found before a wait for locks.
+    ListsPastLocks = "lists-past-locks",
+    /// A short scan returns the keys that have expired since its shard's last write.
+    ListsExpiredKeys = "lists-expired-keys",
+    /// A short scan of a whole ring accepts a shard that has split.
+    ListsPartOfRing = "lists-part-of-ring",
     /// A leader reads under its own lease, although its followers' leases are shorter.
     TrustsOwnLease = "trusts-own-lease",
     /// A leader counts an acknowledgement from its arrival.
