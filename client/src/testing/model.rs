@@ -323,8 +323,8 @@ impl Model {
     /// Looks up a keyspace by name.
     pub(super) fn keyspace(&self, name: &str) -> Result<&Keyspace, Fault> {
         let Some(keyspace) = self.map.keyspace(name) else {
-            let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
-            return Err(fault.with(metadata::KEYSPACE, name));
+            let message = format!("no keyspace {name:?}: check the name, or create it");
+            return Err(Fault::new(Reason::UnknownKeyspace, message).with(metadata::KEYSPACE, name));
         };
         Ok(keyspace)
     }
