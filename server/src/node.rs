@@ -99,7 +99,7 @@ use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::load::Loads;
 use crate::rpc::recovery::RecoveryApi;
 use crate::rpc::standby::StandbyApi;
-use crate::rpc::{cluster_check, request_bytes, response_bytes};
+use crate::rpc::{cluster_check, excess, request_bytes, response_bytes};
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
@@ -447,7 +447,8 @@ impl NodeContext {
         let routes =
             cluster_check::require_cluster(self.guarded(routes), &member.identity.cluster_id);
         listener.follow_window(admission);
-        listener.set_routes(response_bytes::counted(routes, admission, budget_bytes, exec));
+        let routes = response_bytes::counted(routes, admission, budget_bytes, exec);
+        listener.set_routes(excess::refused(routes, admission, &self.metrics));
         self.member.send_replace(Some(member));
     }
 

@@ -23,6 +23,7 @@ pub mod request_bytes;
 mod stream_messages;
 pub mod response_bytes;
 mod kv_metrics;
+pub(crate) mod excess;
 mod pipeline;
 mod rings;
 pub mod kv;

@@ -166,8 +166,7 @@ impl Admission {
             return Ok(());
         }
         self.refused.fetch_add(requests, Ordering::Relaxed);
-        let fault = overloaded(&format!("{limit} requests while it lacks processor time"));
-        Err(fault.with_retry_after(retry_after))
+        Err(overloaded("processor time").with_retry_after(retry_after))
     }
 
     /// Admits as many of `requests` as `limits.requests_in_flight` allows, and at least one.

@@ -45,6 +45,19 @@ impl KvMetrics {
         }
     }
 
+    /// Returns the handles of a unary call on keys, and the consistency that it has by default.
+    pub(super) fn of_path(&self, path: &str) -> Option<(&Method, Consistency)> {
+        Some(match path.strip_prefix("/coracle.v1.KvService/")? {
+            "Get" => (&self.get, Consistency::Linearizable),
+            "BatchGet" => (&self.batch_get, Consistency::Linearizable),
+            "Put" => (&self.put, Consistency::None),
+            "Delete" => (&self.delete, Consistency::None),
+            "Write" => (&self.write, Consistency::None),
+            "Commit" => (&self.commit, Consistency::None),
+            _ => return None,
+        })
+    }
+
     /// Starts measuring an operation, under its unary method's name.
     pub(super) fn start_timer(&self, operation: &Operation, now: Instant) -> RequestTimer<&Method> {
         let method = match operation {

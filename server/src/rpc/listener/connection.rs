@@ -192,6 +192,7 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_evicted(context)?;
+        ready!(self.limit.poll_readable(context));
         let Connection { stream, frames, .. } = &mut *self;
         frames.poll_read(Pin::new(stream), context, buffer)
     }

@@ -4,12 +4,16 @@
 //! lower its limit of concurrent streams at any time, and clients then queue their calls. h2 can
 //! announce that limit only once. So the connection writes the further SETTINGS frames itself, and
 //! hides their acknowledgements from h2 (see `frames`).
+//!
+//! A client that ignores the limit is read only after each [`EXCESS_PAUSE`]. Its calls and their
+//! refusals then share system calls and log entries.
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use coracle_server_base::lateness::TICK;
@@ -22,6 +26,8 @@ use super::http2::STREAMS_MAX;
 
 /// A SETTINGS frame with SETTINGS_MAX_CONCURRENT_STREAMS, up to its value.
 const SETTINGS: [u8; 11] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3];
+/// Pause in reading after a call beyond the window. The calls within it take about twice as long.
+const EXCESS_PAUSE: Duration = Duration::from_millis(200);
 
 /// A node's admission, once it serves data.
 pub(super) type NodeAdmission = Arc<OnceLock<Arc<Admission>>>;
@@ -35,6 +41,8 @@ pub(super) struct Streams {
     open: AtomicUsize,
     /// Those calls that have begun since h2 last flushed. They may have ended already.
     begun: AtomicUsize,
+    /// Whether a call beyond the window has begun since the last read.
+    has_excess: AtomicBool,
 }
 
 /// Guard for one open stream.
@@ -42,7 +50,8 @@ pub(super) struct OpenStream(Arc<Streams>);
 
 impl Streams {
     pub(super) fn new(admission: NodeAdmission) -> Arc<Streams> {
-        Arc::new(Streams { admission, share: OnceLock::new(), open: 0.into(), begun: 0.into() })
+        let (share, open, begun, has_excess) = Default::default();
+        Arc::new(Streams { admission, share, open, begun, has_excess })
     }
 
     /// Counts a call. One that is load stays so until its [`Running`] is dropped, and has a priority.
@@ -50,7 +59,9 @@ impl Streams {
         self.open.fetch_add(1, Ordering::Relaxed);
         let load = self.admission.get().filter(|_| is_load(path)).map(|admission| {
             let share = self.share.get_or_init(|| Share::new(admission.clone()));
-            let priority = if share.has_filled_window() { Priority::Low } else { Priority::Normal };
+            let is_excess = share.has_filled_window();
+            self.has_excess.fetch_or(is_excess, Ordering::Relaxed);
+            let priority = if is_excess { Priority::Low } else { Priority::Normal };
             self.begun.fetch_add(1, Ordering::Relaxed);
             (share.begin(1), priority)
         });
@@ -94,11 +105,25 @@ pub(super) struct StreamLimit {
     unsent: Bytes,
     /// Wakes the connection while its limit is low. Its client may send nothing until that rises.
     tick: Option<Pin<Box<Sleep>>>,
+    pause: Option<Pin<Box<Sleep>>>,
 }
 
 impl StreamLimit {
     pub(super) fn new(streams: Arc<Streams>) -> StreamLimit {
-        StreamLimit { streams, announced: STREAMS_MAX, unsent: Bytes::new(), tick: None }
+        let (unsent, tick, pause) = Default::default();
+        StreamLimit { streams, announced: STREAMS_MAX, unsent, tick, pause }
+    }
+
+    /// Waits until the connection may be read.
+    pub(super) fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.streams.has_excess.swap(false, Ordering::Relaxed) && self.pause.is_none() {
+            self.pause = Some(Box::pin(sleep(EXCESS_PAUSE)));
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(context));
+            self.pause = None;
+        }
+        Poll::Ready(())
     }
 
     /// Begins a frame if the limit has changed, and returns whether it did. Call it only between two
@@ -133,5 +158,31 @@ impl StreamLimit {
             }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+mod tests {
+    use tokio::time::Instant;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_call_beyond_the_window_delays_the_next_read() {
+        let admission = Admission::new(4_000, 100, CancellationToken::new());
+        let streams = Streams::new(Arc::new(admission.into()));
+        let mut limit = StreamLimit::new(streams.clone());
+        let mut wait = async || {
+            let began = Instant::now();
+            std::future::poll_fn(|context| limit.poll_readable(context)).await;
+            began.elapsed()
+        };
+        let open = || streams.open("/coracle.v1.KvService/Get");
+        let _window: Vec<_> = (0..STREAMS_MAX).map(|_| open()).collect();
+        assert_eq!(wait().await, Duration::ZERO);
+        let _excess = open();
+        assert_eq!([wait().await, wait().await], [EXCESS_PAUSE, Duration::ZERO]);
     }
 }
