@@ -8,6 +8,7 @@
 //! | `<name>` | the live store | kept |
 //! | `<name>.ready` | complete, verified and synced replacement | the swap is finished |
 //! | `<name>.making` | marks the live store as incomplete | removed, after the live store |
+//! | `<name>.staged` | the files of a snapshot that have arrived | kept, as long as the live store |
 //! | `<name>.<anything else>` | being created, received, sent or removed | removed |
 //!
 //! A live name therefore has no dot. The synced rename to `.ready` is the commit point: a crash
@@ -213,7 +214,13 @@ impl ManifestDecoder<'_> {
     }
 }
 
-fn is_plain_name(name: &str) -> bool {
+/// Returns whether a checkpoint's file is a table. While its store is open, no other content gets
+/// that name.
+pub fn is_table(name: &str) -> bool {
+    Path::new(name).extension().is_some_and(|extension| extension == "sst")
+}
+
+pub(super) fn is_plain_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= NAME_BYTES_MAX
         && name != "."
@@ -389,6 +396,7 @@ pub fn recover(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
                 live.insert(store.to_owned());
             }
             Some((_, "making")) => {}
+            Some((store, "staged")) if names.iter().any(|name| name == store) => {}
             Some(_) => fs.remove_dir_all(&parent.join(name)).map_err(io)?,
         }
     }
@@ -416,9 +424,26 @@ fn finish_swap(fs: &dyn Fs, parent: &Path, name: &str) -> Result<(), Error> {
         .map_err(|error| Error::io(&live, error))
 }
 
-/// Removes a store's directory, if it exists. Renames it first, so that a crash cannot leave a
-/// partial store.
+/// Returns the directory of the files that are staged for `store`.
+pub(super) fn staged_dir(store: &Path) -> PathBuf {
+    let mut dir = store.as_os_str().to_os_string();
+    dir.push(".staged");
+    dir.into()
+}
+
+/// Removes a [`staged_dir`]. A failure must not stop a swap: a later transfer may be adding a file.
+pub(super) fn remove_staged(fs: &dyn Fs, dir: &Path) {
+    if fs.exists(dir)
+        && let Err(error) = fs.remove_dir_all(dir)
+    {
+        tracing::warn!(%error, path = %dir.display(), "failed to remove a snapshot's files");
+    }
+}
+
+/// Removes a store's directory, if it exists, and the files staged for it. Renames it first, so
+/// that a crash cannot leave a partial store.
 pub(crate) fn remove_dir(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
+    remove_staged(fs, &staged_dir(dir));
     if !exists(fs, dir)? {
         return Ok(());
     }

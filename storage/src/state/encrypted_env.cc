@@ -1,12 +1,17 @@
 // Connects RocksDB's encrypted env, which its C interface lacks, to the cipher in encrypted_env.rs.
-// It holds no cryptography, and uses only public headers. `build.rs` compiles it.
+// It holds no cryptography, and uses only public headers. `build.rs` compiles it. That interface
+// also lacks the verification of a single table.
 
 #include <cstdint>
+#include <cstdio>
 #include <memory>
 #include <string>
 
+#include "rocksdb/convenience.h"
 #include "rocksdb/env.h"
 #include "rocksdb/env_encryption.h"
+#include "rocksdb/filter_policy.h"
+#include "rocksdb/table.h"
 
 using namespace rocksdb;
 
@@ -105,4 +110,20 @@ extern "C" rocksdb_env_t* coracle_encrypted_env(Env* base, const coracle_callbac
                                                 void* key) noexcept {
   std::shared_ptr<EncryptionProvider> provider(new Provider(*rust, key));
   return new rocksdb_env_t{NewEncryptedEnv(base ? base : Env::Default(), provider), false};
+}
+
+// Returns whether all blocks of a table are intact. Otherwise `why` gets a message. A null `env` is
+// the default.
+extern "C" bool coracle_verify_table(const rocksdb_env_t* env, const char* path, char* why,
+                                     size_t why_len) noexcept {
+  // RocksDB reads the partitions of a filter only if it has a policy for them, and has to pin them.
+  BlockBasedTableOptions table;
+  table.filter_policy.reset(NewBloomFilterPolicy(10));
+  table.metadata_cache_options.partition_pinning = PinningTier::kAll;
+  Options options;
+  options.table_factory.reset(NewBlockBasedTableFactory(table));
+  if (env) options.env = env->rep;
+  Status status = VerifySstFileChecksum(options, EnvOptions(), path);
+  if (!status.ok()) snprintf(why, why_len, "%s", status.ToString().c_str());
+  return status.ok();
 }

@@ -3,20 +3,31 @@
 //! But for one system call in `read_speed`, this file and `encrypted_env.cc` are all of a node's own
 //! `unsafe` and C++. RocksDB takes a cipher only as a C++ class, which forwards to the functions
 //! here. It owns two kinds of boxes, and returns each once to be freed: the data key with the env,
-//! and a file's key with the open file.
+//! and a file's key with the open file. The verification of a single table needs C++ too.
 #![allow(unsafe_code, reason = "RocksDB's C interface has no encryption")]
 
-use std::ffi::c_void;
+use std::ffi::{CStr, CString, c_char, c_void};
+use std::path::Path;
 use std::sync::Arc;
-use std::{ptr, slice};
+use std::{io, ptr, slice};
 
 use rocksdb::{Env, LogLevel, Options};
 
 use crate::encryption::{DataKey, FileKey, SALT_BYTES};
+use crate::error::Error;
 
 /// A RocksDB env that encrypts every file.
 #[derive(Clone)]
-pub struct EncryptedEnv(pub(super) Env, Arc<DataKey>);
+pub struct EncryptedEnv(pub(super) Env, Arc<DataKey>, RawEnv);
+
+/// The `rocksdb_env_t` of an [`Env`], which is valid while a clone of that exists.
+#[derive(Clone, Copy)]
+struct RawEnv(*const c_void);
+
+// SAFETY: it is the pointer of an `Env`, which threads may share.
+unsafe impl Send for RawEnv {}
+// SAFETY: as above.
+unsafe impl Sync for RawEnv {}
 
 impl EncryptedEnv {
     /// Encrypts the operating system's files.
@@ -33,8 +44,11 @@ impl EncryptedEnv {
         let boxed = Box::into_raw(Box::new(key.clone())).cast();
         let callbacks = ptr::from_ref(&CALLBACKS).cast();
         // SAFETY: the callbacks are static and take this type of key. Nothing else owns the new env.
-        let env = unsafe { Env::from_raw(coracle_encrypted_env(base, callbacks, boxed).cast()) };
-        EncryptedEnv(env, key)
+        let (env, raw) = unsafe {
+            let raw = coracle_encrypted_env(base, callbacks, boxed);
+            (Env::from_raw(raw.cast()), RawEnv(raw))
+        };
+        EncryptedEnv(env, key, raw)
     }
 
     pub(super) fn key(&self) -> &DataKey {
@@ -49,7 +63,30 @@ impl EncryptedEnv {
     }
 }
 
+/// Checks the checksums of all blocks of one table, without any cache of a store.
+pub(super) fn verify_table(path: &Path, env: Option<&EncryptedEnv>) -> Result<(), Error> {
+    let name = CString::new(path.as_os_str().as_encoded_bytes());
+    let name = name.map_err(|_| Error::invalid("a path contains a zero byte"))?;
+    let (env, mut why) = (env.map_or(ptr::null(), |env| env.2.0), [0_u8; 512]);
+    // SAFETY: the env is borrowed, the name ends with a zero, and the length is the buffer's.
+    if unsafe { coracle_verify_table(env, name.as_ptr(), why.as_mut_ptr().cast(), why.len()) } {
+        return Ok(());
+    }
+    let why = CStr::from_bytes_until_nul(&why).unwrap_or_default().to_string_lossy().into_owned();
+    Err(match why.starts_with("Corruption") {
+        true => Error::corruption(path, 0, why),
+        false => Error::io(path, io::Error::other(why)),
+    })
+}
+
 unsafe extern "C" {
+    fn coracle_verify_table(
+        env: *const c_void,
+        path: *const c_char,
+        why: *mut c_char,
+        why_len: usize,
+    ) -> bool;
+
     fn coracle_encrypted_env(
         base: *mut c_void,
         rust: *const c_void,

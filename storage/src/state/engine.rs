@@ -194,6 +194,12 @@ pub trait Engine: Send + Sync + 'static {
     /// compaction can replace a damaged file from cached blocks.
     fn verify_checkpoint(&self, dir: &Path) -> Result<(), Error>;
 
+    /// Does the part of [`Engine::verify_checkpoint`] that concerns one file. The default suits a
+    /// checkpoint that has no other.
+    fn verify_checkpoint_file(&self, dir: &Path, _name: &str) -> Result<(), Error> {
+        self.verify_checkpoint(dir)
+    }
+
     /// Returns the compaction filter.
     fn filter(&self) -> &Arc<Filter>;
 

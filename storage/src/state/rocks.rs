@@ -24,7 +24,7 @@ use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
-use crate::state::encrypted_env::EncryptedEnv;
+use crate::state::encrypted_env::{self, EncryptedEnv};
 use crate::state::engine::{
     self, Cursor, DataFile, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
     WriteWaits,
@@ -724,6 +724,18 @@ impl Engine for RocksEngine {
         let checkpoint = DB::open_for_read_only(&options, dir, false);
         let verified = checkpoint.and_then(|checkpoint| checkpoint.verify_checksum());
         verified.map_err(|error| map_error(dir, &error))
+    }
+
+    fn verify_checkpoint_file(&self, dir: &Path, name: &str) -> Result<(), Error> {
+        let encrypted = self.encrypted.as_ref();
+        if self.in_memory {
+            image::verify(&*self.fs, dir)
+        } else if checkpoint::is_table(name) {
+            encrypted_env::verify_table(&dir.join(name), encrypted)
+        } else {
+            // Opening reads the other files, and checks that no table is missing.
+            CheckpointView::open(dir, encrypted).map(drop)
+        }
     }
 
     fn filter(&self) -> &Arc<Filter> {

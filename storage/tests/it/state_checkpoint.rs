@@ -1,11 +1,13 @@
 //! Tests checkpoints on every engine: content, manifest, transfer, and swaps under crashes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_storage::Error;
 use coracle_storage::state::{
-    Batch, CHUNK_BYTES, Engine, Engines, FileEntry, IncomingCheckpoint, Manifest, checkpoint,
+    Batch, CHUNK_BYTES, Engine, Engines, FileEntry, IncomingCheckpoint, ListedFile, Manifest,
+    MapEngines, StagedFiles, checkpoint,
 };
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
 use coracle_storage_env::fs::{read_file, write_file_atomic};
@@ -215,6 +217,108 @@ fn checkpoint_that_does_not_fit_uses_no_space() {
     begin(6, 10).expect("enough space");
 }
 
+/// Stages the files of `source` for `live`, and swaps them in. Returns the number of files that were
+/// sent.
+fn stage(from: &dyn Fs, source: &Path, to: &Arc<dyn Fs>, live: &Path) -> Result<usize, Error> {
+    let files = ListedFile::all_in(from, source).expect("a listing");
+    let (mut staged, mut sent) = (StagedFiles::new(to.clone(), live), 0);
+    staged.list(files.clone())?;
+    for (number, file) in files.iter().enumerate() {
+        let path = source.join(&file.name);
+        let hash = ListedFile::read_hash(from, &path).expect("a readable file");
+        if staged.complete(number, hash)? {
+            continue;
+        }
+        sent += 1;
+        let content = read_file(from, &path).expect("a readable file");
+        for (chunk, data) in content.chunks(CHUNK_BYTES as usize).enumerate().rev() {
+            assert!(!staged.complete(number, hash)?, "a chunk is missing");
+            assert!(staged.write(number, chunk as u32, &data[1..]).is_err());
+            staged.write(number, chunk as u32, data)?;
+            staged.write(number, chunk as u32, data)?;
+        }
+        assert!(staged.complete(number, hash)?);
+    }
+    let incoming = live.with_extension("incoming");
+    staged.link_into(&incoming)?;
+    checkpoint::swap_in(&**to, &incoming, live).map(|()| sent)
+}
+
+#[test]
+fn staged_files_replace_a_store_and_each_is_verified_alone() {
+    for kind in ALL {
+        let (from, to) = (StoreHarness::new(kind), StoreHarness::new(kind));
+        let (engine, source) = (from.open("1"), from.dir("1.sent"));
+        put(&*engine, "k", &noise(CHUNK_BYTES as usize + 10));
+        engine.checkpoint(&source).expect("a checkpoint");
+        let files = ListedFile::all_in(&*from.fs(), &source).expect("a listing");
+        for file in &files {
+            engine.verify_checkpoint_file(&source, &file.name).expect("the file is intact");
+        }
+        drop(to.open("9"));
+        let sent = stage(&*from.fs(), &source, &to.fs(), &to.dir("9")).expect("a healthy disk");
+        assert_eq!(sent, files.len());
+        assert_eq!(dump(&*to.reopen("9")), dump(&*engine), "{kind:?}");
+        assert_eq!(to.fs().read_dir(&to.root).expect("a listing"), ["9"], "{kind:?}");
+
+        let largest = &files.iter().max_by_key(|file| file.bytes).expect("a file").name;
+        replace(&*from.fs(), &source.join(largest), |content| content[5_000] ^= 1);
+        let found = engine.verify_checkpoint_file(&source, largest);
+        assert!(matches!(found, Err(Error::Corruption { .. })), "{kind:?}: {found:?}");
+    }
+}
+
+#[test]
+fn staging_resumes_after_a_crash_at_every_operation() {
+    let (from, source, live) = (FaultyFs::new(0), Path::new("/source"), Path::new(LIVE));
+    write_dir(&from, source, b"new");
+    for loss in [Loss::All, Loss::Subset, Loss::Nothing] {
+        let mut resent = BTreeSet::new();
+        for crash_at in 1.. {
+            let (disk, _) = disk_before_a_swap(crash_at, true);
+            disk.crash_at(disk.ops() + crash_at);
+            let crashing: Arc<dyn Fs> = Arc::new(disk.clone());
+            if stage(&from, source, &crashing, live).is_ok() {
+                break;
+            }
+            let disk: Arc<dyn Fs> = Arc::new(disk.crash(loss));
+            checkpoint::recover(&*disk, Path::new("/shards")).expect("a start");
+            resent.insert(stage(&from, source, &disk, live).expect("a healthy disk"));
+            assert_eq!(content(&*disk, live), vec![b"new".to_vec(); 2], "{crash_at} {loss:?}");
+            assert_eq!(disk.read_dir(Path::new("/shards")).expect("a listing"), ["7"]);
+        }
+        assert_eq!(resent, [0, 1, 2].into(), "{loss:?}");
+    }
+}
+
+#[test]
+fn a_staged_file_is_checked_on_arrival_and_after_a_restart() {
+    let (disk, source) = disk_before_a_swap(1, true);
+    let (fs, live): (Arc<dyn Fs>, _) = (Arc::new(disk.clone()), Path::new(LIVE));
+    let mut files = ListedFile::all_in(&disk, &source).expect("a listing");
+    let hash = ListedFile::read_hash(&disk, &source.join("a")).expect("a readable file");
+    files[0].hash = Some(hash);
+    let mut staged = StagedFiles::new(fs.clone(), live);
+    staged.list(files.clone()).expect("a healthy disk");
+    for (data, is_intact) in [(b"bad", false), (b"new", true)] {
+        assert!(!staged.complete(0, hash).expect("a healthy disk"));
+        staged.write(0, 0, data).expect("a healthy disk");
+        assert_eq!(staged.complete(0, hash).is_ok(), is_intact);
+    }
+    assert_eq!(staged.list(files.clone()).expect("a healthy disk"), [true, false]);
+    assert!(staged.link_into(Path::new("/shards/7.next")).is_err(), "a file is missing");
+
+    disk.flip_bit(Path::new(&format!("/shards/7.staged/a.3.{hash:032x}")), 0, 0);
+    let mut staged = StagedFiles::new(fs.clone(), live);
+    assert_eq!(staged.list(files.clone()).expect("a healthy disk"), [false, false]);
+    assert!(!staged.complete(0, hash).expect("a healthy disk"), "the damaged file is dropped");
+    files[0].name = "../a".to_owned();
+    assert!(staged.list(files).is_err());
+
+    MapEngines::new(fs).destroy(live).expect("a removal");
+    assert!(!disk.exists(Path::new("/shards/7.staged")), "staged files go with their store");
+}
+
 const LIVE: &str = "/shards/7";
 
 fn write_dir(fs: &dyn Fs, dir: &Path, content: &[u8]) {
@@ -363,9 +467,17 @@ fn store_creation_is_atomic() {
 #[test]
 fn startup_removes_incomplete_directories() {
     let disk = FaultyFs::new(1);
-    for name in
-        ["5", "5.making", "5.removed", "7", "7.incoming", "7.sent.tmp", "8.removed", "9.ready"]
-    {
+    for name in [
+        "5",
+        "5.making",
+        "5.removed",
+        "7",
+        "7.incoming",
+        "7.sent.tmp",
+        "8.staged",
+        "8.removed",
+        "9.ready",
+    ] {
         write_dir(&disk, &Path::new("/shards").join(name), b"x");
     }
     assert_eq!(checkpoint::recover(&disk, Path::new("/shards")).expect("a start"), ["7", "9"]);
