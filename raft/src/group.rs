@@ -525,32 +525,11 @@ impl Group {
                 let accepted = self.raft.handle_transfer_leader(request).await;
                 Ok(PeerResponse::Transfer(accepted.map_err(|e| why(&e))?.is_ok()))
             }
-            PeerRequest::SnapshotOffer { vote, bytes } => {
-                if let Some(why) = self.status().failed {
-                    // It would repeatedly receive the whole snapshot and fail to install it.
-                    let why = format!("the replica has failed: {why}");
-                    return Ok(PeerResponse::SnapshotRefused(why));
-                }
-                let accepted = self.snapshots.check_offer(vote, bytes, self.snapshot_room()).await;
-                Ok(accepted.map_or_else(PeerResponse::SnapshotRefused, |()| {
-                    PeerResponse::SnapshotAccepted
-                }))
-            }
-            PeerRequest::SnapshotBegin { vote, transfer, meta, manifest } => {
-                let begun = self
-                    .snapshots
-                    .begin(vote, transfer, meta, manifest, self.snapshot_room())
-                    .await;
-                Ok(begun.map_or_else(PeerResponse::SnapshotRefused, |()| {
-                    PeerResponse::SnapshotAccepted
-                }))
-            }
-            PeerRequest::SnapshotChunk { transfer, file, chunk, data } => {
-                let accepted = self.snapshots.chunk(transfer, file, chunk, data).await;
-                Ok(accepted.map_or_else(PeerResponse::SnapshotRefused, |()| {
-                    PeerResponse::SnapshotAccepted
-                }))
-            }
+            PeerRequest::SnapshotOffer { .. }
+            | PeerRequest::SnapshotBegin { .. }
+            | PeerRequest::SnapshotList { .. }
+            | PeerRequest::SnapshotFile { .. }
+            | PeerRequest::SnapshotChunk { .. } => Ok(self.receive_snapshot(message).await),
             PeerRequest::SnapshotEnd { vote, transfer } => Ok(self.install(vote, transfer).await),
             // With a skewed clock or a full log it could not accept writes, and with corrupt files
             // some reads would fail.
@@ -697,7 +676,7 @@ impl Group {
             tokio::time::sleep(CLOSE_POLL).await;
         }
         // A caller may keep this group for long, and nothing expires its transfers any more.
-        self.snapshots.discard();
+        self.snapshots.discard().await;
         Ok(())
     }
 

@@ -183,6 +183,11 @@ impl Host {
         self.context.snapshot_slots.sent_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the bytes of installed snapshots that their receivers had from an earlier pass.
+    pub fn snapshot_bytes_reused(&self) -> u64 {
+        self.context.snapshot_slots.reused_bytes.load(Ordering::Relaxed)
+    }
+
     /// Creates a host without groups and starts its background tasks.
     pub fn new(options: HostOptions) -> Arc<Self> {
         let context = Arc::new(HostContext {
@@ -257,9 +262,11 @@ impl Host {
         self.context.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Lets the leaders on this node propose entries with the rules of an active version.
+    /// Lets the leaders on this node use the entries and snapshots of an active version.
     pub fn raise_active_version(&self, version: u32) {
         self.context.active_version.fetch_max(version, Ordering::Relaxed);
+        let resumes = version >= coracle_proto::formats::RESUMED_SNAPSHOTS;
+        self.context.snapshot_slots.resumes.fetch_or(resumes, Ordering::Relaxed);
     }
 
     /// Sets the bytes per second at which each snapshot is sent.

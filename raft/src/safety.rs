@@ -401,24 +401,24 @@ async fn log_is_retained_during_and_after_a_snapshot() {
     let last_log_id = Some(log_id(Position { term: 1, index: 7 }));
     let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Checkpoint(Arc::new(dir)) };
-    assert_eq!(snapshots.retained(0), None);
+    assert_eq!(snapshots.retained(0, true), None);
     let mut attempts = 0;
     let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot, &mut attempts));
     let waits = tokio::time::timeout(Duration::from_millis(50), &mut sending).await;
     assert!(waits.is_err(), "the follower is slow");
-    assert_eq!(snapshots.retained(7), Some(7));
-    assert_eq!(snapshots.retained(8), None, "it needs another snapshot anyway");
+    assert_eq!(snapshots.retained(7, true), Some(7));
+    assert_eq!(snapshots.retained(8, true), None, "it needs another snapshot anyway");
     assert_eq!([1, 2].map(|replica| snapshots.is_recipient(replica)), [false, true]);
     follower.resume.notify_one();
     assert_eq!(sending.await, Ok(vote));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(9)).await;
     snapshots.expire_idle();
-    assert_eq!(snapshots.retained(0), Some(7), "it still needs the later entries");
+    assert_eq!(snapshots.retained(0, true), Some(7), "it still needs the later entries");
     assert!(snapshots.is_recipient(2), "its lag must not trigger another snapshot");
     tokio::time::advance(Duration::from_secs(2)).await;
     snapshots.expire_idle();
-    assert_eq!(snapshots.retained(0), None);
+    assert_eq!(snapshots.retained(0, true), None);
     assert!(!snapshots.is_recipient(2));
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::Group;
 use super::install_state::{Install, InstallResult};
-use crate::network::message::PeerResponse;
+use crate::network::message::{PeerRequest, PeerResponse};
 use crate::room::SnapshotRoom;
 use crate::space_wait::SpaceWatch;
 use crate::types::Vote;
@@ -31,6 +31,25 @@ impl Group {
         // Until its cleanup, the half of a split frees nothing: the other half links its files.
         let store_bytes = if self.needs_cleanup() { 0 } else { self.state.store_bytes() };
         SnapshotRoom { reserve_bytes, store_bytes }
+    }
+
+    /// Returns the bytes of its snapshot that a member is known to have; 0 if it receives none.
+    pub fn snapshot_bytes_of(&self, replica: u64) -> u64 {
+        self.snapshots.held_bytes(replica)
+    }
+
+    /// Serves a request that offers or brings a snapshot's files.
+    pub(super) async fn receive_snapshot(&self, request: PeerRequest) -> PeerResponse {
+        if matches!(request, PeerRequest::SnapshotOffer { .. })
+            && let Some(why) = self.status().failed
+        {
+            // It would repeatedly receive the whole snapshot and fail to install it.
+            return PeerResponse::SnapshotRefused(format!("the replica has failed: {why}"));
+        }
+        // A chunk takes no further space, and is too frequent to measure the store for.
+        let is_chunk = matches!(request, PeerRequest::SnapshotChunk { .. });
+        let room = if is_chunk { SnapshotRoom::default() } else { self.snapshot_room() };
+        self.snapshots.receive(request, room).await
     }
 
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry

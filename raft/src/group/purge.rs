@@ -61,7 +61,8 @@ pub(crate) struct Purge {
 pub(crate) enum WaitsFor {
     /// All reachable followers.
     All,
-    /// Followers that are catching up. Others that are far behind get a snapshot.
+    /// Followers that are catching up. Others that are far behind get a snapshot, and a snapshot
+    /// that is far from its end gets another pass.
     CatchingUp,
     /// None. Every follower that is far behind gets a snapshot.
     NoFollower,
@@ -75,8 +76,8 @@ impl Group {
 
     async fn purge_log_unboxed(&self, purge: Purge) -> Result<(), GroupError> {
         let abandoned = self.select_stragglers(purge.waits_for);
-        let needed =
-            [self.snapshot_index(), self.min_active_match(&abandoned)].into_iter().flatten().min();
+        let snapshot = self.snapshot_index(purge.waits_for != WaitsFor::All);
+        let needed = [snapshot, self.min_active_match(&abandoned)].into_iter().flatten().min();
         let upto = |durable: u64| match purge.keep {
             Keep::Last(entries) => durable.saturating_sub(entries).min(needed.unwrap_or(u64::MAX)),
             Keep::After(index) => durable.min(index).min(needed.unwrap_or(u64::MAX)),
@@ -118,9 +119,10 @@ impl Group {
         self.stragglers.lock().clear();
     }
 
-    /// Returns the index after which snapshot receivers need the log.
-    pub(crate) fn snapshot_index(&self) -> Option<u64> {
-        self.snapshots.retained(self.raft_status.applied_and_purged().1)
+    /// Returns the index after which snapshot receivers need the log. Fewer insist on that if
+    /// the log `is_far_over` its budget.
+    pub(crate) fn snapshot_index(&self, is_far_over: bool) -> Option<u64> {
+        self.snapshots.retained(self.raft_status.applied_and_purged().1, is_far_over)
     }
 
     /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.
@@ -174,6 +176,7 @@ impl Group {
     /// Purges the log up to `upto`, at most to the flushed index. Returns `upto`.
     async fn purge(&self, upto: u64) -> Result<u64, GroupError> {
         if upto > 0 {
+            self.snapshots.note_purge(upto);
             self.raft.trigger().purge_log(upto).await.map_err(|_| GroupError::Stopped)?;
         }
         Ok(upto)

@@ -27,7 +27,7 @@ pub(super) enum LogPressure {
     Within,
     Over,
     /// Retained entries are purged too, and followers that need them get a snapshot. Only entries
-    /// after a snapshot in flight stay, and it is sent unthrottled.
+    /// after the last pass of a snapshot stay, and it is sent unthrottled.
     FarOver,
     /// Entries after a snapshot in flight are purged too.
     Critical,

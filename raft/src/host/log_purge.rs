@@ -121,7 +121,7 @@ impl Host {
                 // A snapshot in flight pins the log, so purging other groups further would free
                 // nothing.
                 LogPressure::FarOver
-                    if groups.iter().any(|group| group.snapshot_index().is_some()) =>
+                    if groups.iter().any(|group| group.snapshot_index(true).is_some()) =>
                 {
                     Keep::Last(retained)
                 }

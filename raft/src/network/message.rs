@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_storage::state::ListedFile;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
     VoteResponse,
@@ -35,7 +36,12 @@ pub(crate) enum PeerRequest {
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// Starts a snapshot transfer with its metadata and file manifest.
     SnapshotBegin { vote: Vote, transfer: u64, meta: SnapshotMeta, manifest: Bytes },
-    /// One chunk of a file. The manifest has its number and checksum.
+    /// Starts a snapshot transfer that may reuse the files of earlier ones.
+    SnapshotList { vote: Vote, transfer: u64, meta: SnapshotMeta, files: Vec<ListedFile> },
+    /// Asks whether a file of the list is complete and has this hash. If not, its chunks follow,
+    /// and then this request again.
+    SnapshotFile { vote: Vote, transfer: u64, file: u32, hash: u128 },
+    /// One chunk of a file, which is named by its place in the list or manifest.
     SnapshotChunk { transfer: u64, file: u32, chunk: u32, data: Bytes },
     /// All chunks were sent: verify and install.
     SnapshotEnd { vote: Vote, transfer: u64 },
@@ -66,6 +72,8 @@ pub(crate) enum PeerResponse {
     Delay(Duration),
     /// The offer, manifest or chunk was accepted.
     SnapshotAccepted,
+    /// For each file of the request, whether the replica has it.
+    SnapshotHeld(Vec<bool>),
     /// Installed, or refused by this higher vote.
     SnapshotInstalled(Vote),
     /// Refused, with the reason: no free slot, unknown transfer, or checksum mismatch.
@@ -123,12 +131,19 @@ impl PeerRequest {
                 put_log_id(&mut out, &request.last_log_id().copied());
             }
             Self::SnapshotBegin { vote, transfer, meta, manifest } => {
-                out.put_u8(5);
-                put_vote(&mut out, vote);
-                out.put_u64(*transfer);
-                put_log_id(&mut out, &meta.last_log_id);
-                put_bytes(&mut out, &encode_stored_membership(&meta.last_membership));
+                put_transfer(&mut out, 5, vote, *transfer);
+                put_meta(&mut out, meta);
                 put_bytes(&mut out, manifest);
+            }
+            Self::SnapshotList { vote, transfer, meta, files } => {
+                put_transfer(&mut out, 13, vote, *transfer);
+                put_meta(&mut out, meta);
+                put_files(&mut out, files);
+            }
+            Self::SnapshotFile { vote, transfer, file, hash } => {
+                put_transfer(&mut out, 14, vote, *transfer);
+                out.put_u32(*file);
+                out.put_u128(*hash);
             }
             Self::SnapshotChunk { transfer, file, chunk, data } => {
                 out.put_u8(6);
@@ -137,11 +152,7 @@ impl PeerRequest {
                 out.put_u32(*chunk);
                 put_bytes(&mut out, data);
             }
-            Self::SnapshotEnd { vote, transfer } => {
-                out.put_u8(7);
-                put_vote(&mut out, vote);
-                out.put_u64(*transfer);
-            }
+            Self::SnapshotEnd { vote, transfer } => put_transfer(&mut out, 7, vote, *transfer),
             Self::ReadIndex => out.put_u8(8),
             Self::Fix { version } => {
                 out.put_u8(9);
@@ -181,11 +192,20 @@ impl PeerRequest {
             5 => Self::SnapshotBegin {
                 vote: get_vote(&mut reader)?,
                 transfer: reader.u64()?,
-                meta: SnapshotMeta {
-                    last_log_id: get_log_id(&mut reader)?,
-                    last_membership: decode_stored_membership(reader.bytes()?)?,
-                },
+                meta: get_meta(&mut reader)?,
                 manifest: reader.bytes()?,
+            },
+            13 => Self::SnapshotList {
+                vote: get_vote(&mut reader)?,
+                transfer: reader.u64()?,
+                meta: get_meta(&mut reader)?,
+                files: get_files(&mut reader)?,
+            },
+            14 => Self::SnapshotFile {
+                vote: get_vote(&mut reader)?,
+                transfer: reader.u64()?,
+                file: reader.u32()?,
+                hash: reader.u128()?,
             },
             6 => Self::SnapshotChunk {
                 transfer: reader.u64()?,
@@ -258,6 +278,10 @@ impl PeerResponse {
                 out.put_u64(delay.as_millis() as u64);
             }
             Self::SnapshotAccepted => out.put_u8(6),
+            Self::SnapshotHeld(held) => {
+                out.put_u8(13);
+                put_bytes(&mut out, &held.iter().copied().map(u8::from).collect::<Vec<u8>>());
+            }
             Self::SnapshotInstalled(vote) => {
                 out.put_u8(7);
                 put_vote(&mut out, vote);
@@ -310,6 +334,7 @@ impl PeerResponse {
             5 => Self::Transfer(reader.bool()?),
             12 => Self::Delay(Duration::from_millis(reader.u64()?)),
             6 => Self::SnapshotAccepted,
+            13 => Self::SnapshotHeld(reader.bytes()?.iter().map(|byte| *byte == 1).collect()),
             7 => Self::SnapshotInstalled(get_vote(&mut reader)?),
             8 => Self::SnapshotRefused(String::from_utf8_lossy(&reader.bytes()?).into_owned()),
             9 => Self::ReadIndex { index: reader.u64()? },
@@ -341,6 +366,44 @@ fn put_option(out: &mut BytesMut, number: Option<u64>) {
     if let Some(number) = number {
         out.put_u64(number);
     }
+}
+
+fn put_transfer(out: &mut BytesMut, kind: u8, vote: &Vote, transfer: u64) {
+    out.put_u8(kind);
+    put_vote(out, vote);
+    out.put_u64(transfer);
+}
+
+fn put_meta(out: &mut BytesMut, meta: &SnapshotMeta) {
+    put_log_id(out, &meta.last_log_id);
+    put_bytes(out, &encode_stored_membership(&meta.last_membership));
+}
+
+fn get_meta(reader: &mut Reader) -> Result<SnapshotMeta, Malformed> {
+    let last_log_id = get_log_id(reader)?;
+    Ok(SnapshotMeta { last_log_id, last_membership: decode_stored_membership(reader.bytes()?)? })
+}
+
+fn put_files(out: &mut BytesMut, files: &[ListedFile]) {
+    out.put_u32(files.len() as u32);
+    for file in files {
+        put_bytes(out, file.name.as_bytes());
+        out.put_u64(file.bytes);
+        out.put_u8(u8::from(file.hash.is_some()));
+        if let Some(hash) = file.hash {
+            out.put_u128(hash);
+        }
+    }
+}
+
+fn get_files(reader: &mut Reader) -> Result<Vec<ListedFile>, Malformed> {
+    let count = reader.count(13)?;
+    let file = |_| {
+        let name = String::from_utf8(reader.bytes()?.to_vec());
+        let name = name.map_err(|_| Malformed("a file's name is not UTF-8"))?;
+        Ok(ListedFile { name, bytes: reader.u64()?, hash: reader.option(Reader::u128)? })
+    };
+    (0..count).map(file).collect()
 }
 
 fn put_append(out: &mut BytesMut, request: &AppendEntriesRequest<TypeConfig>) {
@@ -406,6 +469,27 @@ mod tests {
         let bytes =
             PeerResponse::Append(Err(AppendError::Conflict { log_id: last, hint })).encode();
         assert_eq!(bytes, [&[1, 2, 1][..], &three, &nine].concat());
+    }
+
+    #[test]
+    fn golden_bytes_of_a_snapshots_files() {
+        let file = |name: &str, hash| ListedFile { name: name.to_owned(), bytes: 3, hash };
+        let (files, three) = (vec![file("A", None), file("B", Some(9))], 3_u64.to_be_bytes());
+        let (vote, nine) = (Vote::new(3, 3), 9_u128.to_be_bytes());
+        let meta = SnapshotMeta::default();
+        let list = PeerRequest::SnapshotList { vote, transfer: 3, meta, files: files.clone() };
+        let bytes = list.encode();
+        let tail: [&[u8]; 6] =
+            [b"\0\0\0\x02\0\0\0\x01A", &three, b"\0\0\0\0\x01B", &three, &[1], &nine];
+        assert!(bytes.starts_with(&[1, 13]) && bytes.ends_with(&tail.concat()));
+        let decoded = PeerRequest::decode(bytes);
+        assert!(matches!(decoded, Ok(PeerRequest::SnapshotList { files: it, .. }) if it == files));
+
+        let bytes = PeerRequest::SnapshotFile { vote, transfer: 3, file: 2, hash: 9 }.encode();
+        let golden = [&[1, 14][..], &three, &three, &[0], &three, &[0, 0, 0, 2], &nine];
+        assert_eq!(bytes, golden.concat());
+        let held = PeerResponse::SnapshotHeld(vec![true, false]).encode();
+        assert_eq!(held[..], [1, 13, 0, 0, 0, 2, 1, 0]);
     }
 
     #[test]

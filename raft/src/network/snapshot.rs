@@ -1,21 +1,25 @@
 //! Holds the state of snapshot transfers, whose checkpoint files are fully verified before use.
 //!
 //! `send` and `receive` are the two sides, and share the limits of concurrent transfers and their
-//! bandwidth. `storage::state::checkpoint` implements manifests and the directory swap; the state
-//! machine creates the checkpoints.
+//! bandwidth. `pass` explains how a large snapshot resumes, and keeps the log short.
+//! `storage::state::checkpoint` implements the directory swap; the state machine creates the
+//! checkpoints.
 
+mod transfer;
+mod pass;
 mod send;
 mod receive;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_storage::state::{Engine, IncomingCheckpoint, Manifest};
+use coracle_storage::Error;
+use coracle_storage::state::{Engine, IncomingCheckpoint, ListedFile, Manifest, StagedFiles};
 use coracle_storage_env::exec::Exec;
-use coracle_storage_env::fs::{Fs, OpenMode};
+use coracle_storage_env::fs::Fs;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -29,6 +33,10 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time after which the receiver drops a transfer and frees its slot. The sender retries an
 /// unreachable receiver for as long.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
+/// Time for which the files that have arrived wait for another transfer, from the last one or from
+/// the node's start. The sender may have to wait for a slot. The values in them outlive their
+/// erasure by at most this long after that.
+const STAGED_TTL: Duration = Duration::from_secs(3_600);
 /// Time for which the entries after a snapshot are retained once it is installed.
 const RETAIN_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
@@ -47,6 +55,10 @@ pub(crate) struct SnapshotSlots {
     pub(crate) unthrottled: AtomicBool,
     /// Chunk bytes acknowledged since the node started.
     pub(crate) sent_bytes: AtomicU64,
+    /// Bytes of installed snapshots that had arrived before their last pass.
+    pub(crate) reused_bytes: AtomicU64,
+    /// Whether the cluster has reached `formats::RESUMED_SNAPSHOTS`.
+    pub(crate) resumes: AtomicBool,
 }
 
 impl SnapshotSlots {
@@ -64,6 +76,8 @@ impl Default for SnapshotSlots {
             rate: AtomicU64::new(64 << 20),
             unthrottled: AtomicBool::new(false),
             sent_bytes: AtomicU64::new(0),
+            reused_bytes: AtomicU64::new(0),
+            resumes: AtomicBool::new(false),
         }
     }
 }
@@ -103,31 +117,37 @@ impl CheckpointDir {
         Self { fs, exec, path, source, manifest: OnceLock::new() }
     }
 
-    /// Returns the approximate size of the files.
-    fn bytes(&self) -> std::io::Result<u64> {
-        let names = self.fs.read_dir(&self.path)?;
-        names.iter().map(|name| self.fs.open(&self.path.join(name), OpenMode::Read)?.len()).sum()
+    fn files(&self) -> std::io::Result<Vec<ListedFile>> {
+        ListedFile::all_in(&*self.fs, &self.path)
     }
 
-    /// Returns the manifest after verifying the checkpoint. The receiver can only check the
-    /// transfer, so source corruption would otherwise spread to all replicas. Checksums are
-    /// computed first, so later corruption fails them.
-    fn manifest(&self) -> Result<Manifest, coracle_storage::Error> {
+    /// Returns the manifest after verifying the checkpoint.
+    fn manifest(&self) -> Result<Manifest, Error> {
         if let Some(manifest) = self.manifest.get() {
             return Ok(manifest.clone());
         }
         let manifest = Manifest::of(&*self.fs, &self.path)?;
-        if let Some(source) = &self.source {
-            let closed = || coracle_storage::Error::Stopped { why: "the store was closed".into() };
-            let source = source.upgrade().ok_or_else(closed)?;
-            if let Err(error) = source.verify_checkpoint(&self.path) {
-                // Most files are hard links into the store, so let the store detect the corruption
-                // too.
-                source.verify()?;
-                return Err(error);
-            }
-        }
+        self.verify(|source| source.verify_checkpoint(&self.path))?;
         Ok(self.manifest.get_or_init(|| manifest).clone())
+    }
+
+    /// Returns the hash of a file after verifying it.
+    fn verified_hash(&self, name: &str) -> Result<u128, Error> {
+        let path = self.path.join(name);
+        let hash = ListedFile::read_hash(&*self.fs, &path).map_err(|it| Error::io(&path, it))?;
+        self.verify(|source| source.verify_checkpoint_file(&self.path, name))?;
+        Ok(hash)
+    }
+
+    /// Has the store check files. The receiver can only check the transfer, so source corruption
+    /// would otherwise spread to all replicas. Compute the transfer's checksums first, so that
+    /// later corruption fails them.
+    fn verify(&self, check: impl FnOnce(&dyn Engine) -> Result<(), Error>) -> Result<(), Error> {
+        let Some(source) = &self.source else { return Ok(()) };
+        let closed = || Error::Stopped { why: "the store was closed".into() };
+        let source = source.upgrade().ok_or_else(closed)?;
+        // Most files are hard links into the store, so let the store detect the corruption too.
+        check(&*source).or_else(|error| source.verify().and(Err(error)))
     }
 }
 
@@ -167,7 +187,16 @@ pub(crate) struct Snapshots {
     next_incoming: AtomicU64,
     next_transfer: AtomicU64,
     receiving: Mutex<Option<Receiving>>,
+    /// Locked before `receiving` is read or changed for a list of files, so that the two always
+    /// belong to one transfer.
+    staged: Arc<tokio::sync::Mutex<StagedFiles>>,
+    /// The time at which the staged files are removed; `None` if there are none.
+    staged_until: Mutex<Option<Instant>>,
     retained: Mutex<Recipients>,
+    /// By replica.
+    deliveries: Mutex<BTreeMap<u64, Delivery>>,
+    /// The highest index up to which a purge of the log was requested.
+    purged: AtomicU64,
     /// See [`Snapshots::abandon`].
     abandoned: Mutex<BTreeMap<u64, u64>>,
     /// The last checkpoint sent and its send time, cached for retries.
@@ -178,10 +207,32 @@ struct Receiving {
     vote: Vote,
     transfer: u64,
     meta: SnapshotMeta,
-    incoming: Arc<IncomingCheckpoint>,
-    dir: Arc<CheckpointDir>,
+    files: Incoming,
     last_contact: Instant,
     _slot: OwnedSemaphorePermit,
+}
+
+/// The place of a transfer's files.
+#[derive(Clone)]
+enum Incoming {
+    /// The staged files, of which the snapshot has this many bytes.
+    Staged { bytes: u64 },
+    /// A directory of its own, for a sender below `formats::RESUMED_SNAPSHOTS`.
+    Whole(Arc<IncomingCheckpoint>, Arc<CheckpointDir>),
+}
+
+/// What a sender remembers from one transfer to the next, until the receiver installs a snapshot.
+#[derive(Default)]
+struct Delivery {
+    /// The store to which `hashes` belong.
+    source: Option<Weak<dyn Engine>>,
+    /// The hash of each table that has arrived, by name, so that no pass reads it again.
+    hashes: BTreeMap<String, u128>,
+    /// Bytes that all transfers have sent.
+    sent_bytes: u64,
+    /// Bytes of the latest checkpoint that the receiver is known to have.
+    held_bytes: u64,
+    used_at: Option<Instant>,
 }
 
 /// Snapshot receivers, by transfer id.
@@ -196,6 +247,9 @@ struct Recipient {
     installed_at: Option<Instant>,
     /// Start of the wait for the next chunk to arrive; `None` while either side verifies the files.
     waits_since: Option<Instant>,
+    /// Whether a log that is far over its budget is purged beyond `index`, so that another pass
+    /// follows.
+    may_lose_log: bool,
 }
 
 impl Snapshots {
@@ -208,6 +262,9 @@ impl Snapshots {
         first_transfer: u64,
     ) -> Self {
         Self {
+            staged: Arc::new(StagedFiles::new(fs.clone(), store_path).into()),
+            // An earlier process may have left some.
+            staged_until: Mutex::new(Some(Instant::now() + STAGED_TTL)),
             fs,
             exec,
             slots,
@@ -218,6 +275,8 @@ impl Snapshots {
             next_transfer: AtomicU64::new(first_transfer),
             receiving: Mutex::default(),
             retained: Mutex::default(),
+            deliveries: Mutex::default(),
+            purged: AtomicU64::new(0),
             abandoned: Mutex::default(),
             last_sent: Mutex::default(),
         }
@@ -232,10 +291,22 @@ impl Snapshots {
     }
 
     /// Returns the lowest index after which current or recent snapshot receivers need the log.
-    /// Ignores those below `purged`, which need another snapshot anyway.
-    pub(crate) fn retained(&self, purged: u64) -> Option<u64> {
+    /// Ignores those below `purged`, which need another snapshot anyway. If the log `is_far_over`
+    /// its budget, it also ignores those that are better served by another pass.
+    pub(crate) fn retained(&self, purged: u64, is_far_over: bool) -> Option<u64> {
         let retained = self.retained.lock();
-        retained.values().map(|follower| follower.index).filter(|index| *index >= purged).min()
+        let holding = retained.values().filter(|follower| !(is_far_over && follower.may_lose_log));
+        holding.map(|follower| follower.index).filter(|index| *index >= purged).min()
+    }
+
+    /// Notes that the entries up to `upto` are being purged.
+    pub(crate) fn note_purge(&self, upto: u64) {
+        self.purged.fetch_max(upto, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of its snapshot that a replica is known to have; 0 if it receives none.
+    pub(crate) fn held_bytes(&self, replica: u64) -> u64 {
+        self.deliveries.lock().get(&replica).map_or(0, |delivery| delivery.held_bytes)
     }
 
     /// Returns whether a replica is a current or recent snapshot receiver, whose lag is not
@@ -255,14 +326,18 @@ impl Snapshots {
         self.abandoned.lock().get(&replica).is_some_and(|upto| matched.unwrap_or(0) < *upto)
     }
 
-    /// Drops the incoming transfer and the cached checkpoint, and with them their files.
-    pub(crate) fn discard(&self) {
+    /// Drops the incoming transfer and the cached checkpoint, and with them their files. The staged
+    /// files get no further one, and are removed with the store.
+    pub(crate) async fn discard(&self) {
+        self.staged.lock().await.close();
         *self.receiving.lock() = None;
         *self.last_sent.lock() = None;
     }
 
-    /// Drops an idle incoming transfer, freeing its slot, and an expired cached checkpoint.
+    /// Drops an idle incoming transfer, freeing its slot, and whatever else has expired.
     pub(crate) fn expire_idle(&self) {
+        let is_in_use = |used_at: Instant| used_at.elapsed() < STAGED_TTL;
+        self.deliveries.lock().retain(|_, delivery| delivery.used_at.is_some_and(is_in_use));
         let mut last_sent = self.last_sent.lock();
         if last_sent.as_ref().is_some_and(|(sent, _)| sent.elapsed() >= CHECKPOINT_TTL) {
             *last_sent = None;
@@ -277,5 +352,17 @@ impl Snapshots {
         {
             *receiving = None;
         }
+        let mut until = self.staged_until.lock();
+        if receiving.is_none()
+            && until.is_some_and(|until| until <= Instant::now())
+            && let Ok(mut staged) = self.staged.clone().try_lock_owned()
+        {
+            *until = None;
+            self.exec.blocking(Box::new(move || staged.clear()));
+        }
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
+mod tests;

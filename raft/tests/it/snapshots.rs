@@ -2,11 +2,15 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use coracle_proto::formats;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FsOp;
 use coracle_storage_env::testing::block_for;
 use tokio::time::Instant;
@@ -104,6 +108,34 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
     cluster.restart(id, 2).await;
     catch_up(&cluster, id).await;
     assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn staged_files_outlast_a_restart_and_leave_with_the_installation() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    for node in cluster.nodes.values() {
+        node.host.raise_active_version(formats::RESUMED_SNAPSHOTS);
+    }
+    let has_staged = |cluster: &TestCluster| {
+        let names = cluster.disks[&id].read_dir(Path::new("/shards")).expect("a listing");
+        names.iter().any(|name| name.ends_with(".staged"))
+    };
+    let has_arrived = Arc::new(AtomicBool::new(false));
+    let noted = has_arrived.clone();
+    let halt = move |point| {
+        noted.fetch_or(point == Failpoint::SnapshotReceived, Ordering::SeqCst);
+        point != Failpoint::SnapshotReceived
+    };
+    cluster.restart_with(id, 2, Arc::new(halt)).await;
+    until("the files have arrived", || has_arrived.load(Ordering::SeqCst)).await;
+    cluster.stop(id).await;
+    cluster.net.cut.lock().insert(id);
+    cluster.restart(id, 3).await;
+    assert!(has_staged(&cluster));
+    cluster.net.cut.lock().clear();
+    catch_up(&cluster, id).await;
+    assert!(!has_staged(&cluster));
 }
 
 #[tokio::test(start_paused = true)]

@@ -269,6 +269,9 @@ metrics! {
             "Leaderships that replicas on this node lost, other than by a requested transfer";
         snapshot_sent_bytes: Counter, "coracle_snapshot_sent_bytes_total", [],
             "Snapshot bytes sent to other nodes";
+        snapshot_reused_bytes: Counter, "coracle_snapshot_reused_bytes_total", [],
+            "Bytes of this node's installed snapshots that their receivers had from an earlier \
+             pass or attempt";
         replica_lag_entries: Family<Gauge, 2>, "coracle_replica_lag_entries", ["shard", "peer"],
             "Log entries that the peer's replica has not acknowledged, for groups led by \
              this node";

@@ -85,6 +85,8 @@ pub(crate) fn collect(
     // Mirror the host's counter; bytes sent meanwhile appear in the next scrape.
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));
+    let (reused, counter) = (member.host.snapshot_bytes_reused(), &metrics.snapshot_reused_bytes);
+    counter.inc_by(reused.saturating_sub(counter.get()));
     metrics.log_size_bytes.set(member.log.stats().bytes_on_disk as i64);
     let controller = member.control.controller();
     let balancing = controller.as_ref().map(|it| it.balancer_settings()).unwrap_or_default();
