@@ -9,11 +9,12 @@
 //! immediately. On a saturated node, small entries wait for the node's batch interval instead.
 //!
 //! If entries are late, `window` limits the bytes in flight, and writes that would wait too long
-//! are refused.
+//! are refused. On a slow disk, `loads` reads a write's keys before it is proposed.
 //!
 //! Each write gets exactly one reply: its result if applied, *not applied* only if the entry was
 //! certainly not appended, and *unknown* otherwise.
 
+mod loads;
 mod queue;
 mod replies;
 mod unanswered;
@@ -42,6 +43,7 @@ use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
+use loads::Loader;
 use queue::{
     ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
 };
@@ -79,6 +81,7 @@ pub(crate) struct Proposer {
     queue: Arc<Mutex<Queue>>,
     wake: Arc<Notify>,
     unanswered: Arc<Mutex<Unanswered>>,
+    loader: Arc<Loader>,
     state: AppliedState,
 }
 
@@ -91,8 +94,10 @@ impl Proposer {
         context: Arc<dyn HostServices>,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (queue, wake, unanswered) = Default::default();
-        let handle = Self { queue, wake, unanswered, state: state.clone() };
+        let (queue, unanswered) = Default::default();
+        let wake = Arc::new(Notify::new());
+        let loader = Arc::new(Loader::new(state.clone(), context.exec(), wake.clone()));
+        let handle = Self { queue, wake, unanswered, loader, state: state.clone() };
         let task = ProposerTask {
             handle: handle.clone(),
             raft,
@@ -107,6 +112,7 @@ impl Proposer {
             raise_ceiling: false,
             waits_since: None,
             batch_deadline: Instant::now(),
+            loading_until: None,
             last_writes: 0,
             now: 0,
         };
@@ -233,6 +239,8 @@ struct ProposerTask {
     pacer: Pacer,
     /// End of the current batching delay.
     batch_deadline: Instant,
+    /// End of the first write's wait for its load, if that has just kept it in the queue.
+    loading_until: Option<Instant>,
     /// Number of writes in the last entry.
     last_writes: usize,
     /// The clock at the last readiness check, as a version; the base of the next timestamps.
@@ -266,13 +274,17 @@ impl ProposerTask {
             }
             let has_work = is_batching || !in_flight.is_empty();
             self.pacer.set_active(has_work && self.last_writes < LARGE_ENTRY_WRITES);
+            // One timer serves both delays, and the next round asks again for the later one.
+            let delays = [is_batching.then_some(self.batch_deadline), self.loading_until.take()];
+            let wake_at = delays.into_iter().flatten().min();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 Some(completion) = in_flight.next(), if !in_flight.is_empty() => {
                     self.on_completion(&completion, in_flight.is_empty());
                 }
-                () = tokio::time::sleep_until(self.batch_deadline), if is_batching => {}
+                () = tokio::time::sleep_until(wake_at.unwrap_or(self.batch_deadline)),
+                    if wake_at.is_some() => {}
                 () = self.handle.wake.notified() => {}
                 () = tokio::time::sleep(SPACE_POLL), if needs_space => {}
             }
@@ -354,7 +366,12 @@ impl ProposerTask {
         if !needs_ceiling && !self.raise_ceiling && self.waits_for_more() {
             return None;
         }
-        let items = self.handle.queue.lock().take_for_window(Instant::now());
+        let items = {
+            let (mut queue, now) = (self.handle.queue.lock(), Instant::now());
+            let items = queue.take_for_window(now);
+            self.loading_until = queue.loading_until(now);
+            items
+        };
         self.pacer.reset();
         if items.is_empty() && !needs_ceiling && !self.raise_ceiling {
             return None;

@@ -8,15 +8,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::loads::Load;
 use super::window::{OVERDUE, Window};
 use crate::apply::Reply;
 use crate::command::{Action, Command, Write};
 use crate::error::GroupError;
 use crate::types::Replies;
 
-/// Queued write bytes per group, worth several seconds of disk time. Further writes fail with
+/// Queued write bytes per group, which may take all writes of a cluster. Further writes fail with
 /// `Overloaded` and are not applied.
-pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
+pub(super) const QUEUE_BYTES_MAX: usize = 48 << 20;
 /// Bytes charged for an item that is not a write.
 pub(super) const ITEM_BYTES: usize = 64;
 /// Bytes per entry; equals the size of one append message.
@@ -70,6 +71,7 @@ pub(super) struct PendingWrite {
     pub(super) bytes: usize,
     /// The old values that its apply may read for indexes.
     pub(super) old_values: usize,
+    pub(super) load: Load,
     pub(super) deadline: Instant,
     pub(super) queued: Instant,
     pub(super) sender: WriteSender,
@@ -185,15 +187,25 @@ impl Queue {
 
     /// Dequeues the writes that fit one entry, or a single internal command.
     pub(super) fn take(&mut self) -> Vec<QueueItem> {
-        self.take_within(usize::MAX)
+        self.take_within(usize::MAX, None)
     }
 
-    /// Like [`Queue::take`], but leaves the writes that the window has no room for.
+    /// Like [`Queue::take`], but leaves the writes that the window has no room for, and those from
+    /// the first that waits for its load.
     pub(super) fn take_for_window(&mut self, now: Instant) -> Vec<QueueItem> {
-        self.take_within(self.window.room(now))
+        self.take_within(self.window.room(now), Some(now))
     }
 
-    fn take_within(&mut self, room: usize) -> Vec<QueueItem> {
+    /// Returns the time until which the first write waits for its load, if it does.
+    pub(super) fn loading_until(&self, now: Instant) -> Option<Instant> {
+        match self.items.front()? {
+            QueueItem::Write(pending) => pending.load.delays_until(pending.queued, now),
+            QueueItem::Internal(..) => None,
+        }
+    }
+
+    /// Without a time, it ignores loads.
+    fn take_within(&mut self, room: usize, now: Option<Instant>) -> Vec<QueueItem> {
         let mut taken = Vec::with_capacity(self.items.len().min(ENTRY_WRITES_MAX));
         let (mut bytes, mut old_values) = (0, 0);
         while let Some(item) = self.items.front() {
@@ -217,7 +229,8 @@ impl Queue {
             let full = bytes + size > ENTRY_BYTES_MAX.min(room)
                 || old_values + reads > ENTRY_OLD_VALUES_MAX
                 || taken.len() == ENTRY_WRITES_MAX;
-            if room == 0 || (full && !taken.is_empty()) {
+            let is_loading = now.is_some_and(|now| self.loading_until(now).is_some());
+            if room == 0 || is_loading || (full && !taken.is_empty()) {
                 break;
             }
             bytes += size;
@@ -232,6 +245,9 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use super::super::loads::LOAD_WAIT_MAX;
     use super::*;
     use crate::command::RequestId;
 
@@ -253,6 +269,7 @@ mod tests {
             action: Action::Write,
             bytes,
             old_values,
+            load: Load::default(),
             deadline: now + timeout,
             queued: now,
             sender,
@@ -289,6 +306,27 @@ mod tests {
         let entries = [0; 4].map(|_| (queue.is_batch_full(), queue.take().len()));
         assert_eq!(entries, [(true, 1), (true, 1), (true, ENTRY_OLD_VALUES_MAX), (false, 1)]);
         assert_eq!(queue.old_values, 0);
+    }
+
+    #[test]
+    fn loading_write_delays_those_behind_it_for_a_limited_time() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut add = |load: Load| {
+            write_within(&mut queue, URGENT_WITHIN);
+            let Some(QueueItem::Write(pending)) = queue.items.back_mut() else { unreachable!() };
+            (pending.load, pending.queued) = (load, now);
+        };
+        let [ending, hanging] = [(); 2].map(Arc::new);
+        for running in [&ending, &hanging] {
+            add(Load::default());
+            add(Load(Arc::downgrade(running)));
+        }
+        assert_eq!([0; 2].map(|_| queue.take_for_window(now).len()), [1, 0]);
+        drop(ending);
+        assert_eq!(queue.take_for_window(now).len(), 2);
+        let limit = queue.loading_until(now).expect("the last write waits");
+        assert_eq!(limit, now + LOAD_WAIT_MAX);
+        assert_eq!((queue.take_for_window(limit).len(), queue.bytes), (1, 0));
     }
 
     #[test]

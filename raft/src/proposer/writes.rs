@@ -8,6 +8,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::Proposer;
+use super::loads::Load;
 use super::queue::{PendingWrite, Queue, QueueItem, WriteReceiver, Written};
 use crate::apply::Indexes;
 use crate::command::{Action, Change, Command, Operation, RequestId, Step, Write};
@@ -31,7 +32,8 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Written, GroupError> {
         let (id, now) = (request.id, Instant::now());
-        let (write, receiver) = pending(request, &self.state.indexes(), now, deadline);
+        let load = self.loader.start(&request, &Action::Write);
+        let (write, receiver) = pending(request, load, &self.state.indexes(), now, deadline);
         let admits = |queue: &Queue| self.admits(queue, now);
         self.push_if(write.bytes, admits, |queue| queue.add(QueueItem::Write(write)))?;
         self.waiter(id, receiver).result(deadline).await
@@ -48,7 +50,8 @@ impl Proposer {
         let (id, now, is_cleanup) = (step.write.id, Instant::now(), step.action.is_cleanup());
         let indexes = self.state.indexes();
         let old_values = self.old_values_of_step(&step, &indexes);
-        let (mut write, receiver) = pending(step.write, &indexes, now, propose_by);
+        let load = self.loader.start(&step.write, &step.action);
+        let (mut write, receiver) = pending(step.write, load, &indexes, now, propose_by);
         write.old_values = old_values;
         write.bytes += step.action.weight();
         write.action = step.action;
@@ -67,8 +70,8 @@ impl Proposer {
     ) -> Vec<Result<Written, GroupError>> {
         let (now, indexes) = (Instant::now(), self.state.indexes());
         let prepare = |request: Write| {
-            let id = request.id;
-            let (write, receiver) = pending(request, &indexes, now, deadline);
+            let (id, load) = (request.id, self.loader.start(&request, &Action::Write));
+            let (write, receiver) = pending(request, load, &indexes, now, deadline);
             (write, (id, receiver))
         };
         let (writes, receivers): (Vec<PendingWrite>, Vec<(RequestId, WriteReceiver)>) =
@@ -189,13 +192,14 @@ impl Drop for Waiter<'_> {
 /// Prepares a write for the queue, and returns it with the receiver of its result.
 fn pending(
     request: Write,
+    load: Load,
     indexes: &Indexes,
     queued: Instant,
     deadline: Instant,
 ) -> (PendingWrite, WriteReceiver) {
     let (bytes, (sender, receiver)) = (request.weight(), oneshot::channel());
     let (action, old_values) = (Action::Write, old_values(&request, indexes));
-    (PendingWrite { request, action, bytes, old_values, deadline, queued, sender }, receiver)
+    (PendingWrite { request, action, bytes, old_values, load, deadline, queued, sender }, receiver)
 }
 
 /// Returns the old values that a write may read for indexes. Those of counters are short, and a

@@ -7,10 +7,34 @@ use bytes::Bytes;
 use coracle_storage::state::{Lookup, Wanted};
 use openraft::EntryPayload;
 
+use super::AppliedState;
 use crate::apply::{GroupState, Indexes};
-use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write};
+use crate::command::{Action, Change, Command, TimestampedCommand, Write};
 use crate::locks::Locks;
 use crate::types::Entry;
+
+/// Lookups of one write that are loaded before it is proposed. Apply overlaps further ones.
+const COLD_LOOKUPS_MAX: usize = 32;
+
+impl AppliedState {
+    /// Returns the first lookups of a write that may have to wait for a slow disk. Never blocks.
+    pub(crate) fn cold_lookups(&self, write: &Write, action: &Action) -> Vec<Lookup> {
+        if !self.are_misses_slow() {
+            return Vec::new();
+        }
+        let is_cold =
+            |it: &Lookup| it.wants != Wanted::Newest || !self.has_row(it.keyspace, &it.key);
+        let all = of_step(write, action, &self.indexes(), &self.locks());
+        all.into_iter().filter(is_cold).take(COLD_LOOKUPS_MAX).collect()
+    }
+
+    /// Loads lookups into the caches, unless the store is closed. Blocks.
+    pub(crate) fn load(&self, lookups: Vec<Lookup>) {
+        if let Some(prefetcher) = self.store().ok().and_then(|store| self.prefetcher(&store)) {
+            prefetcher.load(lookups);
+        }
+    }
+}
 
 /// Returns the lookups of these entries in order, for a group in this state. It decodes an entry
 /// only when it gets there.
@@ -32,14 +56,14 @@ pub(super) fn lookups(
             writes.iter().flat_map(|write| of_write(write, &indexes)).collect()
         }
         Ok(Command::Steps(steps)) => {
-            steps.iter().flat_map(|step| of_step(step, &indexes, &locks)).collect()
+            steps.iter().flat_map(|it| of_step(&it.write, &it.action, &indexes, &locks)).collect()
         }
         _ => Vec::new(),
     })
 }
 
 /// A resolve whose lock is newer than `locks` finds its keys among those of its prepare.
-fn of_step(Step { write, action }: &Step, indexes: &Indexes, locks: &Locks) -> Vec<Lookup> {
+fn of_step(write: &Write, action: &Action, indexes: &Indexes, locks: &Locks) -> Vec<Lookup> {
     let Action::Resolve { prepared, .. } = *action else {
         return once(write).chain(action.carried()).flat_map(|it| of_write(it, indexes)).collect();
     };

@@ -58,7 +58,7 @@ pub struct Prefetcher {
 
 impl Prefetcher {
     /// Loads lookups in parallel, and returns the size of the next window. Blocks.
-    fn load(&self, mut lookups: Vec<Lookup>) -> usize {
+    pub fn load(&self, mut lookups: Vec<Lookup>) -> usize {
         let rows = self.rows.for_next_view();
         lookups.retain(|it| {
             let prefix = key::data_prefix(it.keyspace, &it.key);

@@ -139,6 +139,22 @@ fn slow_store_loads_what_entries_read_in_parallel_with_the_same_result() {
 }
 
 #[test]
+fn only_cold_keys_of_a_slow_store_are_loaded_before_a_proposal() {
+    let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+    let state = shard(&engines, "/slow");
+    state.prefetch_on(Arc::new(VirtualExec::default()));
+    let (blind, reading) =
+        (write(1, 1, None, put(1)), write(2, 1, Some(Condition::IfAbsent), put(1)));
+    state.apply_batch(&[entry(2, Command::Writes(vec![blind.clone()]))]).expect("a healthy disk");
+    let cold = |write: &Write| state.cold_lookups(write, &Action::Write);
+    assert_eq!(cold(&reading).len(), 0, "the store is fast");
+    (0..9).for_each(|_| state.store().expect("open").read_speed().record(Duration::from_secs(1)));
+    assert_eq!([cold(&blind).len(), cold(&reading).len()], [0, 1]);
+    state.load(cold(&reading));
+    assert_eq!(cold(&reading).len(), 0, "its row is cached");
+}
+
+#[test]
 fn old_values_that_an_index_needs_are_probed_and_loaded_in_parallel() {
     let (engines, exec) = (rocks(), VirtualExec::default());
     let state = shard(&engines, "/1");
