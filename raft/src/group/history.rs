@@ -123,9 +123,9 @@ impl Group {
         self.state.add_dead_range(keyspace, range, due);
     }
 
-    /// Returns whether a reported range waits for its compaction.
-    pub(crate) fn has_dead_ranges(&self) -> bool {
-        self.state.has_dead_ranges()
+    /// Returns whether a reported range may be due once the group clock has advanced to `now`.
+    pub(crate) fn has_dead_ranges(&self, now: u64) -> bool {
+        self.state.has_dead_ranges(now)
     }
 
     /// Removes and returns the reported ranges that are due.

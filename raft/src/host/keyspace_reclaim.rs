@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::Host;
 use super::forgetting::{STEP_PAUSE, merges};
+use crate::clock::HybridTime;
 use crate::error::GroupError;
 use crate::group::Group;
 
@@ -25,7 +26,16 @@ use crate::group::Group;
 const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
 /// Divisor of a keyspace's bytes from which expired and replaced values justify reading them all.
 const DEAD_DIVISOR: u64 = 100;
-/// Interval between checks for ranges that scans have reported, and for refused snapshots.
+/// Interval between checks for ranges that scans have reported.
+const DEAD_POLL: Duration = Duration::from_secs(1);
+/// Pause after the sweeps of such ranges, in multiples of the time that they took. In a large store
+/// even a short range takes seconds, and readers must not keep the node compacting.
+const DEAD_PAUSE_FACTOR: u32 = 9;
+/// Bounds of that pause. Even the shortest sweep flushes and may cost a log entry, and a very long
+/// one has mostly waited for other work, such as the cleanup after a split.
+const DEAD_PAUSE_MIN: Duration = Duration::from_secs(4);
+const DEAD_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Interval between checks for refused snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after the first sweep for a refused snapshot. It doubles while the refusals go on.
 const SHRINK_PAUSE_MIN: Duration = Duration::from_secs(15);
@@ -108,10 +118,14 @@ impl Host {
     /// Sweeps the ranges of [`Group::report_dead_keys`]. Never returns.
     pub(super) async fn sweep_dead_ranges(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let mut groups = self.groups();
-            groups.retain(|group| group.has_dead_ranges() && !merges(group));
+            self.next_round(DEAD_POLL).await;
+            let (mut groups, now) = (self.groups(), HybridTime::at_ms(self.context.clock.now_ms()));
+            groups.retain(|group| group.has_dead_ranges(now.0) && !merges(group));
+            if groups.is_empty() {
+                continue;
+            }
             self.advance_clocks(&groups, CLOCK_LAG_MAX).await;
+            let started = Instant::now();
             for group in groups {
                 for range in group.take_due_dead_ranges() {
                     // The next scan reports the range again.
@@ -120,6 +134,8 @@ impl Host {
                     }
                 }
             }
+            let pause = started.elapsed() * DEAD_PAUSE_FACTOR;
+            tokio::time::sleep(pause.clamp(DEAD_PAUSE_MIN, DEAD_PAUSE_MAX)).await;
         }
     }
 

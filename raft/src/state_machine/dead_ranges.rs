@@ -42,11 +42,14 @@ impl AppliedState {
         }
     }
 
-    /// Returns whether a range waits for a sweep.
-    pub(crate) fn has_dead_ranges(&self) -> bool {
+    /// Returns whether a range may be due once the group clock has advanced to `now`.
+    pub(crate) fn has_dead_ranges(&self, now: u64) -> bool {
         let mut ranges = self.0.dead_ranges.lock();
         ranges.retain(|it| it.found_at.elapsed() < KEPT_FOR);
-        !ranges.is_empty()
+        ranges.iter().any(|it| {
+            let summary = self.0.summary.read();
+            it.due <= summary.history.threshold(it.keyspace) + now.saturating_sub(summary.clock)
+        })
     }
 
     /// Removes and returns the ranges whose dead keys have left the history.
