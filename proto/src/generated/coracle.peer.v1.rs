@@ -1270,6 +1270,44 @@ pub struct NodeReport {
     /// Whether it measures over 20 ms to most nodes of its region. False without a layout.
     #[prost(bool, tag = "22")]
     pub far_from_region: bool,
+    /// Absent if the node cannot measure its processors, as in a simulation or up to release 0.6.
+    #[prost(message, optional, tag = "23")]
+    pub usage: ::core::option::Option<ProcessorUsage>,
+}
+/// How a node has used its processors in the last seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProcessorUsage {
+    /// Use of whatever limits it first, in thousandths: its cores, its quota or its async threads.
+    #[prost(uint64, tag = "1")]
+    pub busy_permille: u64,
+    /// Processor time that the process has used, in thousandths of a core.
+    #[prost(uint64, tag = "2")]
+    pub used_millicores: u64,
+    /// Time that no process has used on the cores on which it may run, in thousandths of a core.
+    #[prost(uint64, tag = "3")]
+    pub idle_millicores: u64,
+    /// The replicas that had much work.
+    #[prost(message, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaUsage>,
+}
+/// The work of a replica in the last seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaUsage {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Keys read per second.
+    #[prost(uint64, tag = "2")]
+    pub reads: u64,
+    /// Keys written or checked per second.
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+    /// Keys per second in batches over several entities that may span shards, counted at their home.
+    #[prost(uint64, tag = "4")]
+    pub batched: u64,
+    /// Share of the time in which it applied entries, in thousandths.
+    #[prost(uint64, tag = "5")]
+    pub applying_permille: u64,
 }
 /// A replica that needs a snapshot which does not fit beside its store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1748,6 +1786,8 @@ pub struct LeavingReplica {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedRequest {
     /// With a poll: the ranges whose pages a small answer should bring. Their cursors are ignored.
+    /// With changes, if not empty: the page may leave out every change that is not in one of these
+    /// ranges and above the version of its cursor. Their other fields are ignored.
     #[prost(message, repeated, tag = "102")]
     pub selections: ::prost::alloc::vec::Vec<ChangesRequest>,
     #[prost(oneof = "feed_request::Kind", tags = "100, 101")]

@@ -631,6 +631,11 @@ pub struct ScanRequest {
     /// unchanged_since. Send the feature 2 with it, or a node of release 0.6.0 scans all keys.
     #[prost(message, optional, boxed, tag = "13")]
     pub index: ::core::option::Option<::prost::alloc::boxed::Box<IndexQuery>>,
+    /// The caller has no use for the scan's version. A first page that one shard can complete is then
+    /// read like a get, with the consistency in `read` and without a log entry. Its version may be
+    /// older than the history. Not with only_shard, unless the range lies wholly on that shard.
+    #[prost(bool, tag = "14")]
+    pub ignores_version: bool,
 }
 /// Selects keys by the fields of an index; see ClusterService.CreateIndex. The result is that of a
 /// scan at the same version, filtered, and ordered by the fields and then by key. In a field, false
@@ -1194,6 +1199,11 @@ pub struct WatchRequest {
     /// most Losses.kept_upto, or at least Losses.lost_before. Subscriptions set it.
     #[prost(bool, tag = "10")]
     pub passes_loss: bool,
+    /// For the waiters of a lock: of this node's equal watches with this flag, only the oldest gets
+    /// changes. The next takes over when that one ends, or stays for half a second after a deletion.
+    /// Nodes of release 0.6.0 ignore it.
+    #[prost(bool, tag = "11")]
+    pub in_line: bool,
 }
 /// A put or a deletion. Expiry is no change: the put carries expires_at_ms.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1239,6 +1249,10 @@ pub struct WatchResponse {
     /// With checked: arcs whose leaders did not answer in time. Their versions are 0.
     #[prost(message, repeated, tag = "5")]
     pub unchecked: ::prost::alloc::vec::Vec<ArcVersion>,
+    /// With in_line: the watch waits behind another, and misses changes whatever the other fields say.
+    /// A response without this flag ends that wait: read the key then.
+    #[prost(bool, tag = "6")]
+    pub is_queued: bool,
 }
 /// A subscription: the value of the key NAME/settings in the keyspace "subscriptions", whose entity
 /// rule is the delimiter "/". Its members' keys are NAME/members/ID, empty, with a TTL of 10 s.
@@ -6133,6 +6147,9 @@ pub struct MemberStatus {
     /// Milliseconds since the last heartbeat response; the maximum value if there was none.
     #[prost(uint64, tag = "7")]
     pub heard_ms: u64,
+    /// Bytes of its snapshot that the member is known to have; 0 if it is receiving none.
+    #[prost(uint64, tag = "8")]
+    pub snapshot_bytes: u64,
 }
 /// A peer as this node sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7657,6 +7674,8 @@ pub enum StallCause {
     DiskSpace = 3,
     /// A shard cannot split, because one entity has nearly all its keys or its load.
     OneEntity = 4,
+    /// A busy shard does not split, because the cluster would then serve no more calls.
+    NoGain = 5,
 }
 impl StallCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7670,6 +7689,7 @@ impl StallCause {
             Self::Wait => "STALL_CAUSE_WAIT",
             Self::DiskSpace => "STALL_CAUSE_DISK_SPACE",
             Self::OneEntity => "STALL_CAUSE_ONE_ENTITY",
+            Self::NoGain => "STALL_CAUSE_NO_GAIN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7680,6 +7700,7 @@ impl StallCause {
             "STALL_CAUSE_WAIT" => Some(Self::Wait),
             "STALL_CAUSE_DISK_SPACE" => Some(Self::DiskSpace),
             "STALL_CAUSE_ONE_ENTITY" => Some(Self::OneEntity),
+            "STALL_CAUSE_NO_GAIN" => Some(Self::NoGain),
             _ => None,
         }
     }
