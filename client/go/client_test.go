@@ -104,7 +104,7 @@ func TestOneNode(t *testing.T) {
 		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "push": testAPushInABatch,
 		"waiters": testWaitersTakeTurns, "suspension": testSuspension, "streams": testManyWatches,
 		"relay": testFaultyConnections, "cache": testCachedReads,
-		"silent-cache": testACacheWithoutAnswers, "small-cache": testASmallCache,
+		"starvation": testNoRivalStarves, "silent-cache": testACacheWithoutAnswers, "small-cache": testASmallCache,
 		"rate": testARateLimit, "sums": testSumsInATransaction, "bounds": testBoundsInATransaction,
 		"indexes": testIndexes, "appends": testAppends, "expiries": testAbsoluteExpiries,
 	} {

@@ -3,6 +3,13 @@
 // A run reads at one version. Its first Get is linearizable instead, so a run that reads no more
 // needs neither a version nor a validation. The second read chooses the version, and repeats the
 // first at it. The commit has a condition for everything that was read.
+//
+// A first MultiGet of a few keys of one shard is linearizable too, because a read at a version waits
+// for the shard's entries in flight. It shows one version, but perhaps not the newest, as when it has
+// waited for a lock. So a run that commits nothing still validates it.
+//
+// A run that has lost gets in line at the keys that it read. While it has its turn, a younger run
+// that has read and written one of them yields: it sends no commit, and gets in line too.
 
 package coracle
 
@@ -30,6 +37,16 @@ const (
 	growthsMax = 4
 	// A pause is at most runPauseMax, or after a slow run slowPauseRuns times its duration.
 	runPauseMax, slowPauseRuns = time.Second, 16
+	// lossesInLineMax is the lost runs after which a transaction leaves its lines for each pause. Only
+	// the commits that were in flight pass a turn, so its rivals are then elsewhere.
+	lossesInLineMax = 3
+	// turnMin is the least time until a turn lapses, unless a call's timeout is shorter. A function that
+	// hangs, or waits for a nested transaction on its own keys, holds up its rivals this long.
+	turnMin = time.Second
+	// firstReadKeysMax is the most keys of a linearizable first read, which a second read would repeat.
+	firstReadKeysMax = 16
+	// spansVersion is the active version from which every node reports the versions of a read.
+	spansVersion = 7
 )
 
 // Tx reads and writes the keys of one keyspace during one run of a transaction. Goroutines may
@@ -50,7 +67,7 @@ type run struct {
 
 	mu      sync.Mutex
 	floor   Version // An earlier run has seen a change at this version.
-	version Version // Of all reads; 0 while there is at most one Get.
+	version Version // Of all reads; 0 while they come from at most one linearizable request.
 	reads   map[place]*Entry
 	ranges  []Op
 	writes  map[place]keyWrites
@@ -60,7 +77,7 @@ type run struct {
 	checks  []Op // The caller's conditions.
 	err     error
 
-	contended []place // The keys that its commit has failed to write, in ascending order.
+	firstSpan *v1.VersionSpan // The versions at which a linearizable MultiGet holds.
 }
 
 // enter begins a call of the run's function, and returns what ends that call.
@@ -97,11 +114,28 @@ func (r *run) noteWritten(at place) {
 	}
 }
 
-// isUnreadCounter reports whether the run has only incremented a written key, and so needs no turn.
-func (r *run) isUnreadCounter(at place) bool {
-	return !r.knows(at) && !slices.ContainsFunc(r.ranges, func(op Op) bool {
-		return op.keyspace == at.keyspace && op.scanned().contains(at.key)
-	})
+// wanted returns the keys at which the next run takes turns: those that this one has read. A key
+// that it has only written cannot make it lose.
+func (r *run) wanted() wanted {
+	keys := wanted{}
+	for at := range r.reads {
+		_, keys[at] = r.writes[at]
+	}
+	for _, op := range r.ranges {
+		scanned, writes := op.scanned(), false
+		for _, at := range r.written {
+			if at.keyspace == op.keyspace && scanned.contains(at.key) {
+				keys[at], writes = true, true
+			}
+		}
+		// Rivals that add keys to a range meet at its bounds, of which a limit moves only one.
+		for _, bound := range []string{scanned.Prefix, scanned.Start, scanned.End} {
+			if at := (place{op.keyspace, bound}); bound != "" {
+				keys[at] = keys[at] || writes
+			}
+		}
+	}
+	return keys
 }
 
 // scanned returns the keys of a range check.
@@ -115,7 +149,7 @@ func (op Op) scanned() Range {
 //
 // All runs together last until the context's deadline, or else six times [Config.Timeout]. When no
 // time is left for another, the error is [TransactionConflict], or [Unavailable] if a shard did not
-// answer the last one. Transactions of one client that have failed to write a key take turns at it.
+// answer the last one. Transactions of one client that conflict take turns, the oldest first.
 //
 // Transactions are strictly serializable. One may use 1,000 keys in 128 entities, and write 4 MiB.
 func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
@@ -124,17 +158,17 @@ func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
 	deadline, _ := ctx.Deadline()
 	var floor Version
 	var conflict *Error
-	var held []place
-	defer func() { c.cluster.commitTurns.pass(held...) }()
+	own := &rival{cluster: c.cluster, deadline: deadline}
+	defer c.cluster.commitTurns.leave(&own.turn)
 	for runs := 1; ; runs++ {
-		began := time.Now()
+		own.began = time.Now()
 		r := &run{ctx: ctx, floor: floor, reads: map[place]*Entry{}, writes: map[place]keyWrites{}}
 		tx := &Tx{c, r}
-		own := body(tx)
-		e, kind := tx.finish(own), TransactionConflict
+		result := body(tx)
+		e, kind := tx.finish(result, own), TransactionConflict
 		switch {
 		case e == nil:
-			return own
+			return result
 		case e.Kind == TransactionConflict || e.Kind == Unavailable && e.isAbort():
 			kind, floor = e.Kind, max(r.floor, Version(e.number("version")))
 		case e.Kind == VersionGone && e.Outcome == NotApplied:
@@ -148,35 +182,75 @@ func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
 		}
 		conflict = refusal(kind, "the transaction did not commit in time: %s", e.Message)
 		conflict.Attempts, conflict.cause = runs, context.DeadlineExceeded
-		// A commit that the deadline cuts short has an unknown outcome, so leave it room.
-		took := max(time.Since(began), time.Millisecond)
-		latest := deadline.Add(-2 * took)
-		longest := min(took<<(2*min(runs-1, growthsMax)), max(runPauseMax, slowPauseRuns*took), time.Until(latest))
-		if longest <= 0 || !sleep(ctx, rand.N(longest)) {
+		if !own.awaitRun(ctx, r, kind == Unavailable) {
 			conflict.cause = cmp.Or(ctx.Err(), conflict.cause)
 			return conflict
 		}
-		held = c.cluster.exchangeTurns(ctx, held, r.contended, latest)
 	}
 }
 
-// exchangeTurns exchanges the turns held for those wanted, if any. It returns none after a long
-// wait, because a holder's function may hang, or may itself wait for this transaction.
-func (c *cluster) exchangeTurns(ctx context.Context, held, wanted []place, latest time.Time) []place {
-	if len(wanted) == 0 || slices.Equal(held, wanted) {
-		return held
+// rival is what a transaction keeps across its runs to decide when the next begins.
+type rival struct {
+	cluster     *cluster
+	deadline    time.Time
+	began       time.Time // The start of the latest run.
+	turn        turn
+	losses      int  // The runs that have failed without yielding.
+	hasYielded  bool // Whether the latest run has.
+	isImpatient bool // Whether its last wait was in vain, so that the next run does not yield.
+}
+
+// spare returns the latest run's duration, and the time until which the next can wait. A commit that
+// the deadline cuts short has an unknown outcome, so this leaves it room.
+func (own *rival) spare() (took time.Duration, latest time.Time) {
+	took = max(time.Since(own.began), time.Millisecond)
+	return took, own.deadline.Add(-2 * took)
+}
+
+// yields reports whether a run must leave its keys to an older transaction, and has time for another.
+func (own *rival) yields(r *run) bool {
+	if !own.isImpatient && own.cluster.commitTurns.wouldPass(&own.turn, r.wanted) {
+		_, latest := own.spare()
+		own.hasYielded = time.Until(latest) > 0
 	}
-	c.commitTurns.pass(held...)
-	ctx, cancel := context.WithTimeout(ctx, min(c.timeout(), time.Until(latest)/2))
-	defer cancel()
-	if !c.commitTurns.take(ctx, wanted...) {
-		return nil
+	return own.hasYielded
+}
+
+// awaitRun waits until a run may follow r, and returns false if none may. A wait for older
+// transactions replaces the pause.
+func (own *rival) awaitRun(ctx context.Context, r *run, isUnanswered bool) bool {
+	lines, pause := &own.cluster.commitTurns, time.Duration(0)
+	took, latest := own.spare()
+	if !own.hasYielded {
+		longest := min(took<<(2*min(own.losses, growthsMax)), max(runPauseMax, slowPauseRuns*took), time.Until(latest))
+		if longest <= 0 {
+			return false
+		}
+		pause, own.losses = rand.N(longest), own.losses+1
 	}
-	return wanted
+	own.hasYielded = false
+	// The rivals of an unanswered commit may not need the shard that is silent.
+	if isUnanswered || pause > 0 && own.losses > lossesInLineMax {
+		lines.leave(&own.turn)
+		if isAwake := sleep(ctx, pause); !isAwake || isUnanswered {
+			return isAwake
+		}
+		pause = 0
+	}
+	// A goroutine of the run may have outlived it.
+	r.mu.Lock()
+	keys := r.wanted()
+	r.mu.Unlock()
+	hold := min(max(pause+2*took, turnMin), own.cluster.timeout())
+	hasWaited, isFirst := lines.wait(ctx, &own.turn, keys, time.Until(latest)/2, hold)
+	if own.isImpatient = !isFirst; hasWaited || pause == 0 {
+		return ctx.Err() == nil
+	}
+	return sleep(ctx, pause)
 }
 
 // finish ends a run whose function has returned own. It returns nil if that result stands.
-func (tx *Tx) finish(own error) *Error {
+func (tx *Tx) finish(own error, as *rival) *Error {
 	r := tx.run
 	isAbandoned := own == nil && r.open.Load() > 0
 	defer r.enter()()
@@ -185,15 +259,12 @@ func (tx *Tx) finish(own error) *Error {
 		r.err = refusal(InvalidArgument, "the transaction's function returned during a call of its Tx, "+
 			"so nothing was written: wait for its goroutines")
 	case r.err != nil:
-	case own == nil && len(r.writes)+len(r.pushes)+len(r.checks) > 0:
-		if r.err = tx.commit(); r.err != nil {
-			r.contended = slices.SortedFunc(slices.Values(r.written), func(a, b place) int {
-				return cmp.Or(cmp.Compare(a.keyspace, b.keyspace), cmp.Compare(a.key, b.key))
-			})
-			r.contended = slices.DeleteFunc(r.contended, r.isUnreadCounter)
-		}
-	default:
+	case own != nil || len(r.writes)+len(r.pushes)+len(r.checks) == 0:
 		r.err = tx.validate() // An error of the function may rest on old reads too.
+	case as.yields(r):
+		r.err = refusal(TransactionConflict, "an older transaction of this client needs its keys")
+	default:
+		r.err = tx.commit()
 	}
 	e, _ := r.err.(*Error)
 	r.err = refusal(InvalidArgument, "this run of the transaction has ended")
@@ -237,9 +308,11 @@ func (tx *Tx) MultiGet(keys []string) ([]*Entry, error) {
 		return r.knows(place{tx.client.keyspace, key})
 	})
 	if len(unread) > 1 && r.err == nil {
-		var stored []*Entry
-		if version := tx.version(); r.err == nil {
-			stored, r.err = tx.client.MultiGet(r.ctx, unread, At(version))
+		stored := tx.firstRead(unread)
+		if stored == nil && r.err == nil {
+			if version := tx.version(); r.err == nil {
+				stored, r.err = tx.client.MultiGet(r.ctx, unread, At(version))
+			}
 		}
 		for i, entry := range stored {
 			r.reads[place{tx.client.keyspace, unread[i]}] = entry
@@ -255,6 +328,31 @@ func (tx *Tx) MultiGet(keys []string) ([]*Entry, error) {
 	return entries, nil
 }
 
+// firstRead reads the current state of a few keys of one shard. It returns nil for other keys, after
+// another read, and if it spoils the run.
+func (tx *Tx) firstRead(keys []string) []*Entry {
+	r, routes := tx.run, tx.client.cluster.routes.Load()
+	if len(r.reads) > 0 || r.version != 0 || r.floor != 0 || len(keys) > firstReadKeysMax ||
+		routes == nil || routes.GetActiveVersion() < spansVersion {
+		return nil
+	}
+	shard := routes.shard(tx.client.keyspace, []byte(keys[0]))
+	isElsewhere := func(key string) bool { return routes.shard(tx.client.keyspace, []byte(key)) != shard }
+	if shard == nil || slices.ContainsFunc(keys[1:], isElsewhere) {
+		return nil
+	}
+	part, err := tx.client.batchGet(r.ctx, keys, readingOf(nil))
+	if !errors.Is(err, TooLarge) {
+		r.err = err
+	}
+	// On the wire, 0 means no version.
+	if max(part.versions.GetFirst(), 1) > part.versions.GetLast() {
+		return nil
+	}
+	r.firstSpan = part.versions
+	return part.entries
+}
+
 // version returns the version of the run's reads. Choosing it may spoil the run.
 func (tx *Tx) version() Version {
 	r, c := tx.run, tx.client.cluster
@@ -265,7 +363,7 @@ func (tx *Tx) version() Version {
 	if nowMs, r.err = c.checkedNowMs(r.ctx); r.err != nil {
 		return 0
 	}
-	r.version = max(Version(nowMs<<logicalBits), Version(c.written.Load()), r.floor)
+	r.version = max(Version(nowMs<<logicalBits), Version(c.written.Load()), r.floor, Version(r.firstSpan.GetFirst()))
 	for _, first := range r.reads {
 		r.version = max(r.version, versionOf(first))
 	}
@@ -276,13 +374,26 @@ func (tx *Tx) version() Version {
 // compare repeats the one read that was made without a version, and fails if it has changed.
 func (tx *Tx) compare(options ...ReadOption) error {
 	r := tx.run
-	for at, first := range r.reads {
-		again, err := tx.client.Keyspace(at.keyspace).Get(r.ctx, at.key, options...)
-		if err != nil {
-			return err
-		} else if versionOf(again) != versionOf(first) {
+	var keyspace string
+	var keys []string
+	for at := range r.reads {
+		keyspace, keys = at.keyspace, append(keys, at.key)
+	}
+	var again []*Entry
+	var err error
+	if len(keys) == 1 {
+		again = make([]*Entry, 1)
+		again[0], err = tx.client.Keyspace(keyspace).Get(r.ctx, keys[0], options...)
+	} else if len(keys) > 1 {
+		again, err = tx.client.Keyspace(keyspace).MultiGet(r.ctx, keys, options...)
+	}
+	if err != nil {
+		return err
+	}
+	for i, key := range keys {
+		if versionOf(again[i]) != versionOf(r.reads[place{keyspace, key}]) {
 			r.floor = r.version
-			return refusal(TransactionConflict, "%q has changed", at.key)
+			return refusal(TransactionConflict, "%q has changed", key)
 		}
 	}
 	return nil
@@ -450,7 +561,7 @@ func (tx *Tx) commit() error {
 		return changed
 	}
 	// A refusal need not mark every failed condition, and a changed read may have set this one.
-	if r.version == 0 {
+	if r.version == 0 && r.firstSpan == nil {
 		return cmp.Or(tx.compare(), err)
 	}
 	return cmp.Or(tx.validate(), err)
@@ -459,10 +570,11 @@ func (tx *Tx) commit() error {
 // validate checks that nothing which the run has read has changed since its version.
 func (tx *Tx) validate() error {
 	r := tx.run
-	if r.version == 0 {
+	since := cmp.Or(uint64(r.version), r.firstSpan.GetLast())
+	if since == 0 {
 		return nil
 	}
-	unchanged := func(how *reading) { how.wire.UnchangedSince, how.usesDeadline = uint64(r.version), true }
+	unchanged := func(how *reading) { how.wire.UnchangedSince, how.usesDeadline = since, true }
 	keys := map[string][]string{}
 	for at := range r.reads {
 		keys[at.keyspace] = append(keys[at.keyspace], at.key)

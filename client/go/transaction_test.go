@@ -87,6 +87,25 @@ func testRivalsTakeTurns(t *testing.T, kv *coracle.Client, _ *coracletest.Node) 
 	equal(t, []int64{runs.Load(), overlaps.Load(), int64(kv.Lines())}, []int64{2*rivals - 1, 0, 0})
 }
 
+// Each run reads and writes other keys besides the busy one.
+func testNoRivalStarves(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	const rivals = 8
+	var done atomic.Int64
+	together(rivals, func(user int) {
+		for before := done.Load(); before < 40*rivals; before = done.Load() {
+			check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+				sum := strconv.Itoa(balance(tx, 0) + 1)
+				tx.Put("0/balance", []byte(sum))
+				tx.Put(fmt.Sprint("user", user, "/", sum), nil)
+				return nil
+			}))
+			if passed := done.Add(1) - before; passed > 10*rivals {
+				t.Errorf("%d commits passed one call", passed)
+			}
+		}
+	})
+}
+
 // The push goes first, but results and errors keep the caller's order.
 func testAPushInABatch(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 	check(kv.Queue("shared").Create(ctx))

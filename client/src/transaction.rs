@@ -1,20 +1,24 @@
 //! Runs a closure as a transaction: begins its runs, commits one of them as an atomic batch, and
 //! decides when to run again. `run` is a run's handle, `footprint` what it has read and written,
 //! and `reader` sends its reads. The crate's module `turns` orders rivals.
+//!
+//! A run that has lost gets in line at the keys that it read. While it has its turn, a younger run
+//! that has read and written one of them *yields*: it sends no commit, and gets in line too. No run
+//! waits within its closure, and one that meets no line pays nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::reason::Outcome;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::answer::{BatchOutcome, Version};
 use crate::client::{Client, Keyspace};
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
 use crate::request::{Batch, CallContext};
-use crate::turns::{Place, Turn};
+use crate::turns::{Turn, Waited, Wanted};
 
 mod appends;
 mod footprint;
@@ -31,7 +35,7 @@ pub use run::Transaction;
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
 /// add to the load on keys that are this contended. A run does not count if a shard has not
-/// answered its commit.
+/// answered its commit, or if it has yielded to an older transaction of the same client.
 pub const RUNS_MAX: u32 = 32;
 
 /// The default timeout, in operation timeouts: enough for several runs, each with a failover.
@@ -50,6 +54,14 @@ const SLOW_PAUSE_RUNS: u32 = 16;
 /// A run counts as at least this long, the resolution of timers, so that rivals drift apart.
 const RUN_TIME_MIN: Duration = Duration::from_millis(1);
 
+/// Conflicts after which a transaction leaves its lines for each pause. Only the commits that were
+/// in flight pass a turn, so its rivals are then elsewhere, and it would hold up others in vain.
+const CONFLICTS_IN_LINE_MAX: u32 = 3;
+
+/// Least time until a turn lapses, unless the operation timeout is shorter. A closure that hangs,
+/// or that waits for a nested transaction on its own keys, holds up its rivals this long.
+const TURN_MIN: Duration = Duration::from_secs(1);
+
 /// One transaction across its runs. Either pass a closure to [`Transact::run`], or alternate
 /// [`Transact::begin`] and [`Transact::finish`]. Dropping it abandons the open run.
 #[must_use = "call run or begin"]
@@ -59,6 +71,7 @@ pub struct Transact {
     /// Set by the first run.
     deadline: Option<Instant>,
     phase: Phase,
+    /// The runs that have not yielded.
     runs: u32,
     /// The runs that have met a change or a lock.
     conflicts: u32,
@@ -66,8 +79,10 @@ pub struct Transact {
     version_min: u64,
     /// The keys, ranges and shards that have ended runs, as messages name them.
     contended: BTreeSet<String>,
-    /// The turns of the keys that an earlier run failed to write.
-    turns: Vec<Turn>,
+    /// Its position among its rivals, once a run has lost or yielded.
+    turn: Option<Turn>,
+    /// Whether its last wait was in vain, so that the next run does not yield.
+    is_impatient: bool,
     /// The numbers of the committed run's appends.
     appended: Vec<u64>,
 }
@@ -87,8 +102,8 @@ pub enum Ending {
 pub enum Finished {
     /// The run's result or error stands. Holds the version of its writes, if it committed any.
     Done(Option<Version>),
-    /// What the run read has changed, or its commit was aborted. Nothing was written: discard the
-    /// run's result or error, and begin another.
+    /// What the run read has changed, its commit was aborted, or an older transaction went first.
+    /// Nothing was written: discard the run's result or error, and begin another.
     Again,
 }
 
@@ -146,7 +161,8 @@ impl Keyspace {
             conflicts: 0,
             version_min: 0,
             contended: BTreeSet::new(),
-            turns: Vec::new(),
+            turn: None,
+            is_impatient: false,
             appended: Vec::new(),
         }
     }
@@ -227,13 +243,20 @@ impl Transact {
             return Err(Error::invalid("the transaction has no open run"));
         };
         let reader = transaction.reader();
-        // The turns end with this call, unless another run follows.
-        let turns = std::mem::take(&mut self.turns);
+        let run_time = || began.elapsed().max(RUN_TIME_MIN);
+        // The turn ends with this call, unless another run follows.
+        let turn = self.turn.take();
         let footprint = transaction.end();
         let committed = match &footprint {
             Err(spoiled) => Err(spoiled.clone()),
             Ok(footprint) if ending == Ending::Abort || footprint.is_read_only() => {
                 reader.validate(footprint).await.map(|()| None)
+            }
+            Ok(footprint) if self.yields(turn.as_ref(), footprint, run_time) => {
+                self.runs -= 1;
+                self.await_turn(turn, footprint.wanted(), run_time(), Duration::ZERO).await;
+                self.phase = Phase::Ready;
+                return Ok(Finished::Again);
             }
             Ok(footprint) => commit(reader, footprint).await,
         };
@@ -252,32 +275,53 @@ impl Transact {
                 None
             }
         };
-        let run_time = began.elapsed().max(RUN_TIME_MIN);
+        let run_time = run_time();
         let Some(pause) = self.pause_after(run_time) else {
             return Err(unanswered.unwrap_or_else(|| self.conflict()));
         };
-        sleep(pause).await;
-        let written = footprint.unwrap_or_default().contended();
-        self.turns = self.await_turns(turns, written, run_time).await;
+        if unanswered.is_some() {
+            // Its rivals may not need the shard that is silent.
+            drop(turn);
+            sleep(pause).await;
+        } else {
+            self.await_turn(turn, footprint.unwrap_or_default().wanted(), run_time, pause).await;
+        }
         self.phase = Phase::Ready;
         Ok(Finished::Again)
     }
 
-    /// Exchanges the turns in `held` for those of the keys `written`. Returns none if the wait is
-    /// too long, because a holder's closure may hang, or may itself wait for this transaction.
-    async fn await_turns(
+    /// Returns whether a run must leave its keys to an older transaction, and has time for another.
+    fn yields(
         &self,
-        held: Vec<Turn>,
-        written: Vec<Place>,
+        turn: Option<&Turn>,
+        footprint: &Footprint,
+        run_time: impl FnOnce() -> Duration,
+    ) -> bool {
+        !self.is_impatient
+            && self.context.driver.commit_turns.would_pass(turn, || footprint.wanted())
+            && !self.spare(run_time()).is_zero()
+    }
+
+    /// Waits for the turn of the next run. A wait for older transactions replaces the `pause`.
+    async fn await_turn(
+        &mut self,
+        turn: Option<Turn>,
+        wanted: Wanted,
         run_time: Duration,
-    ) -> Vec<Turn> {
-        if written.is_empty() || held.iter().map(|turn| &turn.place).eq(&written) {
-            return held;
-        }
-        drop(held);
+        mut pause: Duration,
+    ) {
         let driver = &self.context.driver;
-        let patience = driver.operation_timeout().min(self.spare(run_time) / 2);
-        timeout(patience, driver.commit_turns.take(written)).await.unwrap_or_default()
+        let mut turn = turn.unwrap_or_else(|| driver.commit_turns.newcomer());
+        if self.conflicts > CONFLICTS_IN_LINE_MAX && !pause.is_zero() {
+            turn.leave();
+            sleep(std::mem::take(&mut pause)).await;
+        }
+        let hold = (pause + run_time * 2).max(TURN_MIN).min(driver.operation_timeout());
+        let waited = turn.wait(wanted, self.spare(run_time) / 2, hold).await;
+        if waited == Waited::NotAtAll && !pause.is_zero() {
+            sleep(pause).await;
+        }
+        (self.turn, self.is_impatient) = (Some(turn), waited == Waited::InVain);
     }
 
     /// Returns the pause before the next run, or `None` if there is to be none.
@@ -344,8 +388,10 @@ async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version
     };
     match (&refusal, footprint.version) {
         // A refusal need not name every failed condition, and the caller's may rest on old data.
-        (Spoiled::Failed(_), None) => reader.compare(&footprint.reads, 0).await?,
-        (Spoiled::Failed(_), Some(_)) => reader.validate(footprint).await?,
+        (Spoiled::Failed(_), None) if footprint.first_span.is_none() => {
+            reader.compare(&footprint.reads, 0).await?;
+        }
+        (Spoiled::Failed(_), _) => reader.validate(footprint).await?,
         // A `Write` does not tell the version of a deletion, which the next run must reach.
         (Spoiled::Changed { version, .. }, Some(read_at)) if *version <= read_at => {
             reader.validate(footprint).await?;

@@ -13,7 +13,7 @@ use super::key_writes::KeyWrites;
 use crate::answer::{Entry, OperationOutcome};
 use crate::error::{Error, ErrorKind};
 use crate::request::Operation;
-use crate::turns::Place;
+use crate::turns::{Place, Wanted};
 
 /// Keys that an error names. It counts the others, so that it stays readable.
 const NAMED_KEYS_MAX: usize = 8;
@@ -49,6 +49,8 @@ pub(super) enum Spoiled {
 pub(super) struct Footprint {
     /// The version of all reads. `None` while they come from at most one linearizable request.
     pub(super) version: Option<u64>,
+    /// The versions at which that request's result holds, if it has read several entities.
+    pub(super) first_span: Option<v1::VersionSpan>,
     pub(super) reads: Reads,
     /// The parts of ranges that were read.
     pub(super) ranges: Vec<(Arc<str>, v1::RangeCheck)>,
@@ -228,15 +230,23 @@ impl Footprint {
         )
     }
 
-    /// Returns the keys at which the next run takes turns, in ascending order: all written ones,
-    /// except counters that the run has not read.
-    pub(super) fn contended(&self) -> Vec<Place> {
-        let is_scanned = |(keyspace, key): &Place| {
-            self.ranges.iter().any(|(scanned, range)| scanned == keyspace && contains(range, key))
-        };
+    /// Returns the keys at which the next run takes turns: those that this one has read. A key that
+    /// it has only written cannot make it lose.
+    pub(super) fn wanted(&self) -> Wanted {
         let written =
             BTreeSet::from_iter(self.writes.keys().cloned().chain(self.appends.counters()));
-        written.into_iter().filter(|place| self.knows(place) || is_scanned(place)).collect()
+        let mut wanted: Wanted =
+            self.reads.keys().map(|place| (place.clone(), written.contains(place))).collect();
+        for (keyspace, range) in &self.ranges {
+            let within = written.iter().filter(|it| it.0 == *keyspace && contains(range, &it.1));
+            let writes = within.clone().next().is_some();
+            wanted.extend(within.map(|place| (place.clone(), true)));
+            // Rivals that add keys to a range meet at its bounds, of which a limit moves only one.
+            for bound in [&range.start, &range.end].into_iter().filter(|it| !it.is_empty()) {
+                *wanted.entry((keyspace.clone(), bound.clone())).or_default() |= writes;
+            }
+        }
+        wanted
     }
 
     /// Returns the batch's operations on the keys that were written or read: the key, its write if

@@ -3,12 +3,16 @@
 //! A run reads at one version. Its first read is linearizable instead if it stays within one
 //! entity, so a run that reads no more needs neither a version nor a validation. The second read
 //! chooses the version, and repeats the first at it.
+//!
+//! A first read of a few entities of one shard is linearizable too, because a read at a version
+//! waits for the shard's entries in flight. It shows one version, but perhaps not the newest, as
+//! when it has waited for a lock. So a run that commits nothing still validates it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use futures_util::TryStreamExt;
 use futures_util::future::{try_join, try_join_all};
 use tokio::time::Instant;
@@ -18,6 +22,13 @@ use crate::answer::{Entry, KeyValue};
 use crate::error::{Error, ErrorKind};
 use crate::request::{CallContext, MultiGet, batch_get};
 use crate::scan::Scan;
+
+/// Keys of several entities in a linearizable first read, which a second read would repeat. More
+/// are read at a version.
+const FIRST_READ_KEYS_MAX: usize = 16;
+
+/// The entries of a first read, with [`Footprint::first_span`].
+pub(super) type FirstRead = (Vec<Option<Entry>>, Option<v1::VersionSpan>);
 
 /// The settings of a run's requests.
 pub(super) struct Reader {
@@ -39,19 +50,38 @@ impl Reader {
         &self,
         keyspace: &Arc<str>,
         keys: &[Bytes],
-    ) -> Result<Option<Vec<Option<Entry>>>, Error> {
+    ) -> Result<Option<FirstRead>, Error> {
         if self.version_min > 0 || keys.len() > limits::BATCH_GET_KEYS_MAX {
             return Ok(None);
         }
         let rule = self.context.driver.entity_rule(keyspace, self.deadline).await?;
-        if keys.iter().any(|key| rule.entity(key) != rule.entity(&keys[0])) {
+        let is_one_entity = keys.iter().all(|key| rule.entity(key) == rule.entity(&keys[0]));
+        if !is_one_entity && !self.are_few_on_one_shard(keyspace, keys) {
             return Ok(None);
         }
         let numbered: Vec<(usize, Bytes)> = keys.iter().cloned().enumerate().collect();
         match batch_get(self.context_in(keyspace), &numbered, None).await {
             Err(error) if error.kind() == ErrorKind::TooLarge => Ok(None),
-            result => result.map(|(entries, _)| Some(entries)),
+            Err(error) => Err(error),
+            Ok((entries, _)) if is_one_entity => Ok(Some((entries, None))),
+            Ok((entries, span)) => {
+                // On the wire, 0 means no version.
+                let span = span.filter(|span| span.first.max(1) <= span.last);
+                Ok(span.map(|span| (entries, Some(span))))
+            }
         }
+    }
+
+    /// Returns whether a linearizable read of these keys will probably need only one round.
+    fn are_few_on_one_shard(&self, keyspace: &str, keys: &[Bytes]) -> bool {
+        let table = self.context.driver.watcher.routes.table();
+        let Ok(first) = table.route(keyspace, &keys[0]) else { return false };
+        let is_beside =
+            |key: &Bytes| table.route(keyspace, key).is_ok_and(|it| it.shard == first.shard);
+        // The nodes of 0.6.0 report no versions.
+        first.map.active_version() >= formats::SAFE_DEFAULTS
+            && keys.len() <= FIRST_READ_KEYS_MAX
+            && keys[1..].iter().all(is_beside)
     }
 
     /// Returns the estimated cluster time, raised to the highest version that the client has seen.
@@ -100,7 +130,8 @@ impl Reader {
     /// Checks that nothing which the run has read was written, was deleted or has expired since its
     /// version. All of it was then current when the earliest of these requests was served.
     pub(super) async fn validate(&self, footprint: &Footprint) -> Result<(), Spoiled> {
-        let Some(unchanged_since) = footprint.version else { return Ok(()) };
+        let read_at = footprint.version.or(footprint.first_span.map(|span| span.last));
+        let Some(unchanged_since) = read_at else { return Ok(()) };
         let read = v1::ReadOptions { unchanged_since, ..Default::default() };
         let mut by_keyspace: BTreeMap<&Arc<str>, Vec<Bytes>> = BTreeMap::new();
         for (keyspace, key) in footprint.reads.keys() {

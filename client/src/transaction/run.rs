@@ -189,19 +189,20 @@ impl Transaction {
         })?;
         let (reader, keyspace) = (self.reader(), &self.keyspace);
         let current = match (wanted.is_empty(), is_first) {
-            (true, _) => Ok(Some(Vec::new())),
+            (true, _) => Ok(Some((Vec::new(), None))),
             (false, true) => reader.first_read(keyspace, &wanted).await,
             (false, false) => Ok(None),
         };
-        let entries = match self.or_spoil(current)? {
-            Some(entries) => entries,
+        let (entries, span) = match self.or_spoil(current)? {
+            Some(found) => found,
             None => {
                 let (version, unconfirmed) = self.version().await?;
                 let read = reader.get(keyspace, wanted.clone(), at(version));
-                self.read_at(version, unconfirmed, read).await?
+                (self.read_at(version, unconfirmed, read).await?, None)
             }
         };
         self.update(|footprint| {
+            footprint.first_span = footprint.first_span.or(span);
             footprint.reads.extend(wanted.iter().map(|key| self.place(key)).zip(entries));
             Ok(keys.iter().map(|key| footprint.visible(&self.place(key))).collect())
         })
@@ -213,7 +214,10 @@ impl Transaction {
             return Ok((version, Reads::new()));
         }
         let chosen = self.reader().choose_version().await;
-        self.update(|footprint| Ok((chosen?, footprint.reads.clone())))
+        self.update(|footprint| {
+            let first = footprint.first_span.map_or(0, |span| span.first);
+            Ok((chosen?.max(first), footprint.reads.clone()))
+        })
     }
 
     /// Returns the result of `read`, if the run's `unconfirmed` reads hold at `version` too.

@@ -84,6 +84,64 @@ async fn rivals_of_one_client_take_turns_after_their_first_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_caller_of_a_busy_key_starves_whatever_else_it_writes() {
+    const CALLERS: u32 = 16;
+    let (fake, shop) = setup().await;
+    fake.delay(Duration::from_millis(2));
+    let (shop, done) = (&shop, &Cell::new(0));
+    let post = |user: u32, tx: Transaction| async move {
+        // The first caller only reads the busy key.
+        let number = match user {
+            0 => tx.get("7/count").await?.map_or(0, |entry| number(&entry.value)),
+            _ => count_up(tx.clone()).await?,
+        };
+        tx.get(format!("user{user}/{number}")).await?;
+        tx.put(format!("user{user}/{number}"), "")
+    };
+    let callers = (0..CALLERS).map(|user| async move {
+        let mut passed = 0;
+        while done.get() < 40 * CALLERS {
+            let before = done.get();
+            shop.transact(|tx| post(user, tx)).await.unwrap();
+            passed = passed.max(done.replace(done.get() + 1) - before);
+        }
+        passed
+    });
+    let passed = join_all(callers).await;
+    assert!(passed.iter().all(|passed| *passed <= 5 * CALLERS), "{passed:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nested_transaction_outwaits_the_turn_of_its_caller() {
+    let (_fake, shop) = setup().await;
+    let (shop, runs) = (&shop, &Cell::new(0));
+    let outer = shop.transact(|tx| async move {
+        let count = count_up(tx).await?;
+        if runs.replace(runs.get() + 1) < 2 {
+            shop.transact(count_up).await?;
+        }
+        Ok::<_, Error>(count)
+    });
+    assert_eq!((outer.await.unwrap(), runs.get()), (3, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_read_within_a_shard_is_validated_only_without_a_commit() {
+    let fake = start(3, 1);
+    let kv = fake.client().await;
+    let (mut reader, mut writer) = (kv.transaction(), kv.transaction());
+    let (read, written) = (reader.begin().unwrap(), writer.begin().unwrap());
+    for tx in [&read, &written] {
+        assert_eq!(tx.multi_get(["a", "b"]).await.unwrap(), [None, None]);
+    }
+    written.put("a", "x").unwrap();
+    assert!(matches!(writer.finish(Ending::Commit).await, Ok(Finished::Done(Some(_)))));
+    assert_eq!(methods(&fake), ["batch_get", "batch_get", "commit"]);
+    kv.delete("a").await.unwrap();
+    assert_eq!(reader.finish(Ending::Commit).await.unwrap(), Finished::Again);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rival_that_keeps_its_turn_leaves_time_to_commit() {
     let (_fake, shop) = setup().await;
     let (mut stuck, mut brief) =
@@ -332,7 +390,9 @@ async fn a_run_without_writes_stands_only_if_nothing_has_changed_since_its_versi
     let other = fake.client().await;
     let mut transact = shop.transaction();
     let tx = transact.begin().unwrap();
-    assert_eq!(tx.multi_get(["1/a", "2/a"]).await.unwrap(), [None, None]);
+    // Keys of several shards are read at a version.
+    let found = tx.multi_get((0..8).map(|entity| format!("{entity}/a"))).await.unwrap();
+    assert!(found.iter().all(Option::is_none));
     assert!(other.batch(everywhere("x")).await.unwrap().applied.is_some());
     assert_eq!(tx.keyspace("default").get("a").await.unwrap(), None);
     // All that the run has read is absent again.
