@@ -103,7 +103,14 @@ impl Feature for Commits {
     async fn serve(&self, at: Replica<'_>, work: Work) -> Result<Answer, Fault> {
         let Replica { map, group, place, ctx, .. } = &at;
         match work {
-            Work::Batch(batch) => self.serve_commit(map, group, (batch, place.epoch), ctx).await,
+            Work::Batch(batch) => {
+                // A split would turn such batches into two-phase commits.
+                if batch.parts.len() > 1 && !batch.one_shard {
+                    let keys = batch.parts.iter().map(|it| it.write.operations.len() as u64).sum();
+                    self.router.parts.loads.count_batched(group.shard(), keys);
+                }
+                self.serve_commit(map, group, (batch, place.epoch), ctx).await
+            }
             Work::Step(step) => {
                 let outcome = self.propose_step(map, group, *step, ctx).await?;
                 Ok(Answer::Step(v1::StepResponse { outcome: outcome.encode() }))

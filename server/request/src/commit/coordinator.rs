@@ -44,6 +44,11 @@ use crate::call::error::{self, ServeError};
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;
 
+/// Weight up to which a batch within a shard is proposed without a search for its stored result,
+/// like a write. That search needs a blocking thread whenever apply is writing, and would only
+/// save the bytes of a rare retry, which apply recognizes too.
+const UNSEARCHED_BYTES_MAX: usize = 16 << 10;
+
 /// The reply to a commit, once its coordinator has one.
 pub(super) type Pending = watch::Receiver<Option<Result<Reply, Fault>>>;
 
@@ -74,11 +79,17 @@ impl Commits {
             let earlier = group.await_earlier_attempt(batch.home().id, deadline).await;
             earlier.map_err(|error| to_fault(error.into()))?;
         }
-        let reply = match (group.stored_decision(batch.home(), deadline).await, action) {
+        let search = || group.stored_decision(batch.home(), deadline);
+        let is_small = action.is_some() && batch.weight <= UNSEARCHED_BYTES_MAX;
+        let stored = if is_small { None } else { search().await };
+        let reply = match (stored, action) {
             (Some(reply), _) => reply,
             (None, Some(action)) => {
-                self.check_map_is_current(map, group, &batch)?;
-                self.commit_in_one_entry(map, group, &batch, action, ctx).await?
+                match self.commit_in_one_entry(map, group, &batch, action, ctx).await {
+                    // A retry gets its result even if the disk has filled since.
+                    Err(fault) if is_small && group.leads() => search().await.ok_or(fault)?,
+                    reply => reply?,
+                }
             }
             (None, None) => {
                 self.check_map_is_current(map, group, &batch)?;

@@ -102,8 +102,13 @@ pub(super) async fn confirm_leadership(
     epoch: u64,
     deadline: Instant,
 ) -> Result<Descriptor, ServeError> {
-    let read_fn = |view: &ReadView| view.descriptor.clone();
-    let descriptor = group.read_cached_first(deadline, read_fn).await?;
+    // A view would cost each batch several copies, and after a cache miss a blocking thread.
+    let descriptor = match group.index_under_lease() {
+        Some(_) => group.threshold_and_descriptor(home.keyspace).1,
+        None => {
+            group.read_cached_first(deadline, |view: &ReadView| view.descriptor.clone()).await?
+        }
+    };
     if !group.leads() {
         return Err(GroupError::NotLeader { leader: None }.into());
     }

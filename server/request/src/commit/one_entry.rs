@@ -51,6 +51,7 @@ impl Commits {
         action: Action,
         ctx: &RequestContext,
     ) -> Result<Reply, Fault> {
+        self.check_map_is_current(map, group, batch)?;
         // A refusal writes no entity.
         let written_parts = if action.others().is_empty() { 0 } else { batch.parts.len() };
         for part in &batch.parts[..written_parts] {
