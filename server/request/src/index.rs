@@ -64,6 +64,15 @@ impl Backfills {
 
     /// Describes the indexes of a local replica.
     pub fn status(&self, group: &Group) -> Vec<v1::IndexFill> {
+        // The imports of a restore make a fill begin again. A replica has applied them once it has
+        // the settings or the clock with which the keyspace was opened.
+        let (map, clock) = (self.router.map().current(), group.clock());
+        let may_lack_imports = |id: u32| {
+            let keyspace = map.as_ref().and_then(|map| map.keyspace_by_id(KeyspaceId(id)));
+            keyspace.is_some_and(|it| {
+                clock < it.readable_from && group.settings_revision(id) < it.revision
+            })
+        };
         let (fills, tasks) = (group.indexes(), self.tasks.lock());
         let describe = |fill: &IndexFill| {
             let stalls = tasks.get(&group.shard()).filter(|_| needs_steps(fill));
@@ -72,7 +81,7 @@ impl Backfills {
             v1::IndexFill {
                 keyspace: fill.keyspace,
                 index: fill.id,
-                filled: fill.filled_at.is_some(),
+                filled: fill.filled_at.is_some() && !may_lack_imports(fill.keyspace),
                 keys_read: fill.keys_read,
                 stalled_ms: since.map_or(0, |since| since.elapsed().as_millis() as u64),
                 waits_for: stall.map(|stall| stall.cause.clone()).unwrap_or_default(),

@@ -31,6 +31,12 @@ pub(crate) async fn bind(
     };
     let query = match find() {
         Err(Fault { reason: Reason::IndexNotFound, .. }) => find_new(router, ctx, find).await?,
+        // A newer index of that name may have other fields.
+        Err(Fault { reason: Reason::InvalidArgument, .. })
+            if router.parts.source.may_be_behind() =>
+        {
+            find_new(router, ctx, find).await?
+        }
         found => found?,
     };
     if let Some((index, query)) = request.index.as_mut().zip(query.as_ref()) {
@@ -41,7 +47,7 @@ pub(crate) async fn bind(
 }
 
 /// Looks again for an index that may be new. A node that cannot get the newest map fails with
-/// `STALE_ROUTE`, because no client retries `INDEX_NOT_FOUND`.
+/// `STALE_ROUTE`, because no client retries `INDEX_NOT_FOUND` or `INVALID_ARGUMENT`.
 async fn find_new(
     router: &Router,
     ctx: &RequestContext,
@@ -53,11 +59,13 @@ async fn find_new(
         // Both are read before the lookup, so that a map that arrives after it is not missed.
         let (epoch, may_be_behind) = (router.map().epoch(), router.parts.source.may_be_behind());
         match find() {
-            Err(Fault { reason: Reason::IndexNotFound, .. }) if may_be_behind => {}
+            Err(Fault { reason: Reason::IndexNotFound | Reason::InvalidArgument, .. })
+                if may_be_behind => {}
             found => return found,
         }
         if has_waited {
-            let message = "this node knows no such index, but its map may be old: try again";
+            let message =
+                "this node knows no index for this query, but its map may be old: try again";
             return Err(Fault::new(Reason::StaleRoute, message).with(metadata::MAP_EPOCH, epoch));
         }
         router.map().wait_for_newer(epoch, PUSH_WAIT.min(ctx.remaining())).await;

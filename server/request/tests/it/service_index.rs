@@ -198,6 +198,22 @@ async fn a_query_that_was_admitted_for_one_index_reads_no_other_of_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_that_may_lack_a_restore_does_not_call_its_index_filled() {
+    let nodes = Nodes::start().await;
+    let mut map = ranked(shard_map(2));
+    nodes.adopt(&map).await;
+    nodes.until_filled().await;
+    map.epoch = 3;
+    map.keyspaces[1].revision += 1;
+    map.keyspaces[1].readable_from = u64::MAX;
+    nodes.one.map.update_from_proto(&map).unwrap();
+    assert!(!fill_of(&nodes.one, 1).filled);
+    nodes.adopt(&map).await;
+    assert!(fill_of(&nodes.one, 1).filled);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn both_halves_of_a_split_finish_its_fill() {
     let nodes = Nodes::start().await;
     let all = write_teams(&nodes.one, 400).await;
