@@ -124,14 +124,23 @@ func (c *Client) indexStatuses(ctx context.Context) (statuses []*v1.IndexStatus,
 	return statuses, err
 }
 
-// DropIndex removes an index, and leaves the keys. It returns false if there was none, which an attempt
-// whose response was lost may have caused. It needs the role admin.
+// DropIndex removes an index, and leaves the keys. It returns false if there was none. It needs the
+// role admin.
 func (c *Client) DropIndex(ctx context.Context, name string) (bool, error) {
-	request := &v1.DropIndexRequest{Keyspace: c.keyspace, Name: name}
-	err := c.cluster.retry(ctx, &call{keyspace: c.keyspace, isWrite: true}, func(ctx context.Context, n *node) error {
-		_, err := v1.NewClusterServiceClient(n).DropIndex(ctx, request)
-		return err
-	})
+	var found *v1.Index
+	send := func(id uint32) error {
+		request := &v1.DropIndexRequest{Keyspace: c.keyspace, Name: name, Id: id, ValidateOnly: id == 0}
+		return c.cluster.retry(ctx, &call{keyspace: c.keyspace, isWrite: id != 0}, func(ctx context.Context, n *node) error {
+			response, err := v1.NewClusterServiceClient(n).DropIndex(ctx, request)
+			found = response.GetIndex()
+			return err
+		})
+	}
+	// Without the id, a retried or delayed attempt could drop a new index of the same name.
+	err := send(0)
+	if err == nil {
+		err = send(found.GetId())
+	}
 	if e, ok := err.(*Error); ok && e.Reason == "INDEX_NOT_FOUND" {
 		return false, nil
 	}

@@ -2,14 +2,19 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_proto::reason::Reason;
 use coracle_proto::v1;
+use tokio::time::{Instant, sleep};
 
 use super::{Admin, Effect, RpcFuture};
 use crate::cache_store::plain_name;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::pipeline::Pipeline;
+
+/// Least pause before a list is asked for again after a rate limit has refused it.
+const RATE_PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// An index's definition, and how far it is filled.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -80,21 +85,45 @@ impl Admin {
     /// See [`Keyspace::indexes`](crate::Keyspace::indexes).
     pub async fn indexes(&self, keyspace: &str) -> Result<Vec<IndexInfo>, Error> {
         let request = v1::ListIndexesRequest { keyspace: plain_name(keyspace).to_owned() };
-        let list = self.call_patiently(Effect::Read, |node: Arc<Pipeline>| {
-            let request = request.clone();
-            async move { node.connection().cluster().list_indexes(request).await }
-        });
-        Ok(list.await?.indexes.into_iter().map(IndexInfo::from_wire).collect())
+        let deadline = Instant::now() + self.timeout();
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let list = self.call_any_within(left, left / 2, Effect::Read, |node: Arc<Pipeline>| {
+                let request = request.clone();
+                async move { node.connection().cluster().list_indexes(request).await }
+            });
+            let error = match list.await {
+                Ok(list) => {
+                    return Ok(list.indexes.into_iter().map(IndexInfo::from_wire).collect());
+                }
+                Err(error) => error,
+            };
+            // Unlike other calls of administration, this one counts against its caller's limit.
+            let pause = error.retry_after().unwrap_or_default().max(RATE_PAUSE_MIN);
+            let has_time = Instant::now() + pause + RATE_PAUSE_MIN < deadline;
+            if error.kind() != ErrorKind::RateLimited || !has_time {
+                return Err(error);
+            }
+            sleep(pause).await;
+        }
     }
 
     /// See [`Keyspace::drop_index`](crate::Keyspace::drop_index).
     pub async fn drop_index(&self, keyspace: &str, name: &str) -> Result<bool, Error> {
         let (keyspace, name) = (plain_name(keyspace).to_owned(), name.to_owned());
-        let request = v1::DropIndexRequest { keyspace, name, ..Default::default() };
-        let dropped = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
-            let request = request.clone();
-            async move { node.connection().cluster().drop_index(request).await }
-        });
+        let send = |effect: Effect, id: u32| {
+            let (keyspace, name, validate_only) = (keyspace.clone(), name.clone(), id == 0);
+            let request = v1::DropIndexRequest { keyspace, name, id, validate_only };
+            self.call_patiently(effect, move |node: Arc<Pipeline>| {
+                let request = request.clone();
+                async move { node.connection().cluster().drop_index(request).await }
+            })
+        };
+        // Without the id, a retried or delayed attempt could drop a new index of the same name.
+        let dropped = async {
+            let found = send(Effect::Read, 0).await?.index.unwrap_or_default();
+            send(Effect::IdempotentChange, found.id).await
+        };
         match dropped.await {
             Err(error) if error.reason() == Some(Reason::IndexNotFound.as_str()) => Ok(false),
             result => result.map(|_| true),
