@@ -8,6 +8,12 @@ const { invalid } = require("./errors.js");
 /** @import { Bounds, Condition, CounterExpiry, Delay, Expiry, KeepTtl } from "./options.js" */
 /** @import { Key, Numbering, Place, Value } from "./options.js" */
 
+/**
+ * Options that cannot stand in place of an amount. An amount may come from a request, which must
+ * not choose where the write goes, or remove an expiry.
+ */
+const ONLY_AFTER_AMOUNT = ["keyspace", "keepTtl", "expiresAtMs"];
+
 /** @type {(operation: unknown) => Record<string, unknown> | undefined} */
 let readFields;
 
@@ -59,7 +65,7 @@ class Delete extends Operation {
 class Increment extends Operation {
   /**
    * @param {Key} key
-   * @param {number | bigint | (Bounds & Condition & CounterExpiry & Place)} [by] The amount
+   * @param {number | bigint | (Omit<Bounds, "expiresAtMs"> & Condition)} [by] The amount
    *   (default 1), or options.
    * @param {Bounds & Condition & CounterExpiry & Place} [options]
    */
@@ -132,7 +138,12 @@ class Push extends Operation {
  * @param {import("./checks.js").Rules} allowed
  */
 function incrementFields(by, options, allowed) {
-  if (typeof by === "object" && by !== null && options === undefined) [by, options] = [1, by];
+  if (typeof by === "object" && by !== null && options === undefined) {
+    const given = by;
+    const name = ONLY_AFTER_AMOUNT.find((option) => option in given);
+    if (name) throw invalid(`the option ${name} must follow an amount: pass (key, 1, options)`);
+    [by, options] = [1, by];
+  }
   return withOptions({ kind: "increment", by: amount(by) }, options, allowed);
 }
 

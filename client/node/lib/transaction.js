@@ -251,16 +251,12 @@ class Transaction {
    * run. A later `get` or `scan` shows the sum, and does read it. If the sum at the commit is out
    * of bounds, or a condition is false, `transact` rejects with "ConditionFailed".
    * @param {Key} key
-   * @param {number | bigint | (Bounds & Condition & CounterExpiry)} [by] The amount (default 1), or
-   *   options other than `keyspace`.
+   * @param {number | bigint | (Omit<Bounds, "expiresAtMs"> & Condition)} [by] The amount
+   *   (default 1), or options.
    * @param {Bounds & Condition & CounterExpiry & Place} [options]
    * @returns {void}
    */
   increment(key, by = 1, options) {
-    // An amount may come from a request, which must not choose where the write goes.
-    if ("keyspace" in Object(by)) {
-      throw invalid("the option keyspace must follow an amount: call increment(key, 1, options)");
-    }
     this.#run.add(this.#keyspace, new Increment(key, by, options));
   }
 

@@ -138,7 +138,7 @@ test("a counter keeps its time to live, and counts once", async (t) => {
   assert.equal((await kv.get("a")).expiresAtMs, expiresAtMs);
   cluster.advance(31_000);
   assert.equal(await kv.increment("a", { ttlMs: 60_000 }), 1);
-  await kv.increment("a", { keepTtl: false });
+  await kv.increment("a", 1, { keepTtl: false });
   assert.equal((await kv.get("a")).expiresAtMs, null);
 });
 

@@ -40,7 +40,7 @@ test("a transaction increments, and pushes with a delay", async (t) => {
   };
   assert.equal(await kv.transact(book), 1);
   await assert.rejects(kv.transact(book), { kind: "ConditionFailed", message: /"seats"/ });
-  const clear = (tx) => tx.increment("seats", { max: 0, keepTtl: false });
+  const clear = (tx) => tx.increment("seats", 1, { max: 0, keepTtl: false });
   await assert.rejects(kv.transact(clear), { message: /keeps the TTL/ });
   assert.equal((await kv.get("seats")).text, "1");
   assert.equal((await kv.queue("mails").info()).later, 2);

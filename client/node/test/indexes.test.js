@@ -132,16 +132,16 @@ const CASES = {
     await kv.touch("b/touched0", null, at);
     await kv.put("b/kept", "", { ...at, keepTtl: true });
     await kv.getAndPut("b/replaced", "", at);
-    await kv.increment("b/n0", at);
+    await kv.increment("b/n0", 1, at);
     await kv.incrementWithin("b/n1", 1, { ...at, max: 1 });
-    await kv.tryIncrement("b/n2", { ...at, max: 1 });
+    await kv.tryIncrement("b/n2", 1, { ...at, max: 1 });
     await kv.append("b/m/", "", { ...at, counter: "b/n0" });
     await kv.batch([new Put("b/batched", "", at), new Touch("b/touched1", null, at)]);
     await (await kv.lock("a/lock")).run((lock) => lock.put("b/guarded", "", at));
     await kv.transact((tx) => {
       tx.put("b/committed", "", at);
       tx.touch("b/touched2", null, at);
-      tx.increment("b/n3", at);
+      tx.increment("b/n3", 1, at);
       tx.append("b/m/", "", { ...at, counter: "b/n0" });
     });
     const expiries = (await all(kv.scan({ prefix: "b/" }))).map((item) => item.expiresAtMs);
@@ -206,6 +206,10 @@ test("mistakes say what to do", async (t) => {
     [() => kv.createIndex("i", "$.a"), /an array/],
     [() => kv.transact((tx) => tx.index("i")), /snapshot/],
     [() => kv.transact((tx) => tx.increment("a", { keyspace: "default" })), /follow an amount/],
+    [() => kv.increment("a", { keepTtl: false }), /follow an amount/],
+    [() => kv.tryIncrement("a", { expiresAtMs: 1e13 }), /follow an amount/],
+    [() => kv.increment("a", { ttlMs: 1 }, {}), /the amount/],
+    [() => kv.incrementWithin("a", { ttlMs: 1 }), /the amount/],
     [() => kv.append("a/", "v"), /option counter/],
     [() => kv.append("a/", { counter: "a/n" }), /the value must be/],
     ...[0, 4e9, NaN, new Date(NaN), "2099-01-01"].map((expiresAtMs) => [
@@ -214,7 +218,7 @@ test("mistakes say what to do", async (t) => {
     ]),
     [() => kv.put("a", "v", { expiresAtMs: 1e13, ttlMs: 1 }), /exclude each other/],
     [() => kv.touch("a", 1, { expiresAtMs: 1e13 }), /exclude each other/],
-    [() => kv.increment("a", { expiresAtMs: 1e13, keepTtl: false }), /clear it/],
+    [() => kv.increment("a", 1, { expiresAtMs: 1e13, keepTtl: false }), /clear it/],
     ...[true, undefined, null, 2 ** 53, [], ["a"], { decimal: "1" }].map((part) => [
       async () => key("a", part),
       /part 2/,
