@@ -213,9 +213,10 @@ fn convert(
         })?,
     };
     match (&index.fields[at], &value) {
-        (Field::Entity, Value::Boolean(_) | Value::Number(_)) => {
-            Err(invalid(&format!("{}, but an entity is a text: give one", value.type_name())))
-        }
+        (Field::Entity, Value::Boolean(_) | Value::Number(_)) => Err(invalid(&format!(
+            "{}, but an entity is a text: give it as it stands in the key, such as key(7)",
+            value.type_name()
+        ))),
         (Field::KeyPart(_), Value::Boolean(_)) => {
             Err(invalid("a boolean, but a part of a key is a text or a number: give one"))
         }

@@ -557,7 +557,8 @@ impl Keyspace {
 /// Returns the error for an index that a keyspace does not have.
 pub fn index_not_found(keyspace: &str, name: &str) -> Fault {
     let message = format!(
-        "keyspace {keyspace} has no index {name:.64}: create it, or see `coracle index ls`"
+        "keyspace {keyspace} has no index {name:.64}: create it, or see \
+         `coracle index ls -k {keyspace}`"
     );
     Fault::new(Reason::IndexNotFound, message)
         .with(metadata::KEYSPACE, keyspace)

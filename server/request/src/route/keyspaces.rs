@@ -59,10 +59,12 @@ pub(crate) fn find_keyspace<'a>(
         if origin == Origin::Client {
             map.check_primary()?;
         }
-        let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
         let (name, _) = split_fence(name);
         let truncated: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
-        return Err(fault.with(metadata::KEYSPACE, truncated));
+        let message = format!("no keyspace {truncated:?}: check the name, or create it");
+        return Err(
+            Fault::new(Reason::UnknownKeyspace, message).with(metadata::KEYSPACE, truncated)
+        );
     };
     if keyspace.id == SYSTEM_KEYSPACE && origin == Origin::Client {
         let message = "the keyspace system is reserved for the cluster";
