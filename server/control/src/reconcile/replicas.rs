@@ -232,7 +232,7 @@ impl Controller {
         outcome.agreed = agreed_epoch(&job, &group);
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
-            outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
+            outcome.matched.extend(member.copied());
             let member_state =
                 member.map_or(MemberState::Absent, |it| to_member_state(it, self.host.timing()));
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {

@@ -29,8 +29,8 @@ pub(super) struct ShardOutcome {
     pub(super) created: Vec<u64>,
     /// Replicas that their nodes refused to create.
     pub(super) refused: Vec<u64>,
-    /// Each replica with its matched log index and its lag in entries.
-    pub(super) matched: Vec<(u64, u64, u64)>,
+    /// Each replica's progress, as its leader sees it.
+    pub(super) matched: Vec<v1::MemberStatus>,
     /// Nodes on which a replica was abandoned, and whether it was lost rather than stuck.
     pub(super) abandoned: Vec<(u64, bool)>,
     pub(super) leader: Option<NodeId>,

@@ -12,9 +12,9 @@ const REFUSED_MAX: Duration = Duration::from_secs(30);
 /// Time without progress after which a joining replica stops counting against the concurrency
 /// limit.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
-/// Time without a new lowest lag before a joining replica is abandoned, on top of its copy time at
-/// the minimum rate. A snapshot shows no progress until it is installed, and a replacement starts
-/// from zero.
+/// Time for which a snapshot may stand still before its joining replica is abandoned. A replica
+/// that sets no record, of snapshot bytes or of lag, gets its copy time at the minimum rate on top:
+/// its snapshot may wait for others, or begin anew under another leader.
 const STUCK_MIN: Duration = Duration::from_secs(3_600);
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
 /// Initial backoff for a shard and node after a failure; doubles each time.
@@ -49,8 +49,11 @@ struct JoinProgress {
     matched: u64,
     /// Lowest lag so far, in entries.
     lag_min: u64,
-    /// Time of the creation or of the lowest lag. Under writes, `matched` also rises on a replica
-    /// that never catches up or is never promoted.
+    /// Latest and highest bytes of its snapshot; 0 until a leader reports some.
+    snapshot_bytes: u64,
+    snapshot_bytes_max: u64,
+    /// Time of the creation, of the most snapshot bytes or of the lowest lag. Under writes,
+    /// `matched` also rises on a replica that never catches up or is never promoted.
     gained_at: Instant,
     refused_since: Option<Instant>,
 }
@@ -71,6 +74,8 @@ impl ReplicaBackoff {
                 progress_at: now,
                 matched: 0,
                 lag_min: u64::MAX,
+                snapshot_bytes: 0,
+                snapshot_bytes_max: 0,
                 gained_at: now,
                 refused_since: None,
             };
@@ -90,6 +95,19 @@ impl ReplicaBackoff {
         }
     }
 
+    /// Notes the bytes of its snapshot that a replica has. They fall when a pass finds that files
+    /// were replaced, and are 0 without a transfer.
+    pub fn note_snapshot(&mut self, now: Instant, replica: u64, bytes: u64) {
+        let Some(joining) = self.joining.get_mut(&replica) else { return };
+        if bytes > 0 && bytes != joining.snapshot_bytes {
+            (joining.progress_at, joining.snapshot_bytes) = (now, bytes);
+            joining.refused_since = None;
+        }
+        if bytes > joining.snapshot_bytes_max {
+            (joining.gained_at, joining.snapshot_bytes_max) = (now, bytes);
+        }
+    }
+
     /// Notes the result of a create command.
     pub fn note_create(&mut self, now: Instant, replica: u64, refused: bool) {
         let Some(joining) = self.joining.get_mut(&replica) else { return };
@@ -106,6 +124,8 @@ impl ReplicaBackoff {
         self.joining_where(|joining| {
             let copying = Duration::from_secs(joining.bytes / BYTES_PER_SECOND_MIN);
             now.duration_since(joining.gained_at) >= STUCK_MIN + copying
+                || joining.snapshot_bytes > 0
+                    && now.duration_since(joining.progress_at) >= STUCK_MIN
                 || joining
                     .refused_since
                     .is_some_and(|since| now.duration_since(since) >= REFUSED_MAX)
@@ -204,6 +224,23 @@ mod tests {
             let stuck = if second >= 3_600 { set(&[1, 2]) } else { set(&[]) };
             assert_eq!(backoff.stuck(now), stuck, "{second}");
             assert_eq!(backoff.stalled(now), set(&[]), "both use resources");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_is_judged_by_its_progress() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        // The copy time is 8,192 s.
+        backoff.track(start, &[1, 2, 3].map(|replica| (replica, 16 << 30)).into());
+        for second in (0..20_000).step_by(10) {
+            let now = at(start, second);
+            // Replica 1 is slow, replica 2 stands still, and replica 3 begins again and again.
+            backoff.note_snapshot(now, 1, 1 + second);
+            backoff.note_snapshot(now, 2, 1);
+            backoff.note_snapshot(now, 3, 1 + second % 20);
+            let stuck = [1, 2, 3].map(|replica| backoff.stuck(now).contains(&replica));
+            assert_eq!(stuck, [false, second >= 3_600, second >= 11_802], "{second}");
+            assert!(backoff.stalled(now).is_subset(&set(&[2])), "{second}");
         }
     }
 

@@ -59,8 +59,14 @@ impl Reconciler {
         self.agreed.extend(outcome.agreed.map(|epoch| (shard, (epoch, now))));
         outcome.created.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
         outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
-        for (replica, matched, lag) in outcome.matched {
-            self.backoff.note_matched(now, replica, matched, lag);
+        for member in outcome.matched {
+            self.backoff.note_matched(
+                now,
+                member.replica,
+                member.matched_index,
+                member.lag_entries,
+            );
+            self.backoff.note_snapshot(now, member.replica, member.snapshot_bytes);
         }
         for (node, lost) in outcome.abandoned {
             self.backoff.note_abandoned(now, shard, node, lost);
