@@ -307,7 +307,8 @@ fn lane_page_entries(wanted: u32, page_bytes: u32) -> u32 {
 fn expected_keys(remaining: u64, length: u64) -> u32 {
     let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
     let mean = remaining as f64 * part;
-    (mean + 3.0 * mean.sqrt() + 3.0).ceil() as u32
+    // Three standard deviations, and one key to show that the lane has no earlier one.
+    (mean + 3.0 * (mean * (1.0 - part)).sqrt() + 1.0).ceil() as u32
 }
 
 pub(super) async fn fetch_page(
@@ -343,6 +344,12 @@ mod tests {
     use coracle_proto::shard_map::DEFAULT_KEYSPACE;
 
     use super::*;
+
+    #[test]
+    fn a_short_scan_reads_few_surplus_keys() {
+        let keys = |lanes: u64| expected_keys(21, (u64::MAX / lanes).wrapping_add(1));
+        assert_eq!([1, 3, 24].map(keys), [22, 15, 5]);
+    }
 
     #[test]
     fn first_pages_of_small_entries_take_4_mib_or_32_kib_for_each_shard() {
