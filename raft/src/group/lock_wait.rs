@@ -133,6 +133,26 @@ impl Group {
         Ok(FixedVersion { version: fixed.version.max(clock), index })
     }
 
+    /// Returns the group clock as a fixed version, once it covers the batches that have write locks
+    /// in `scope` now. It asks no leader, so it is only as fresh as this replica.
+    pub async fn applied_version(
+        &self,
+        scope: &LockScope,
+        deadline: Instant,
+    ) -> Result<FixedVersion, GroupError> {
+        let before = self.clock();
+        self.await_release(scope, Awaited::Writes(before), deadline).await?;
+        let (Position { index, .. }, clock) = self.state.position_and_clock();
+        let version = if Mutant::ListsPastLocks.enabled() { before } else { clock };
+        Ok(FixedVersion { version, index })
+    }
+
+    /// Returns the applied version ceiling. No reader of a state up to this one has fixed a higher
+    /// version.
+    pub fn ceiling(&self) -> u64 {
+        self.state.clock_and_ceiling().ceiling
+    }
+
     /// Reads a state that includes all writes and batches up to a fixed version; later ones may be
     /// missing. Call it on the replica that returned `fixed`.
     pub async fn read_at<T: Send + 'static>(

@@ -79,7 +79,9 @@ impl Features {
                 Operation::ImportArc(_) => &Imports,
             };
             let answer = self.router.execute_in_place(feature, operation, ctx).await?;
-            if let (Answer::Scan(page), Origin::Client) = (&answer, ctx.origin) {
+            // A list takes its next page at once, and then on a stream that holds the version.
+            let is_list = matches!(operation, Operation::Scan(scan) if scan.ignores_version);
+            if let (Answer::Scan(page), Origin::Client, false) = (&answer, ctx.origin, is_list) {
                 self.holds.scans.record_page(page);
             }
             Ok(answer)

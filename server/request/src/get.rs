@@ -17,7 +17,6 @@ use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
-use coracle_raft::clock::HybridTime;
 use coracle_raft::group::Group;
 use coracle_server_base::activity::Access;
 use coracle_server_base::metrics::{ReadCounters, ReadServed, Stage};
@@ -87,18 +86,12 @@ impl Gets {
         self.router.stages.observe(Stage::Read, began.elapsed());
         let mut served = self.router.served(group, found.position, group.leads());
         served.judged_at = found.expiry_version;
-        served.staleness_ms = match found.staleness {
-            Some(age) => u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
-            None => {
-                match lookup.consistency {
-                    ReadConsistency::Any => self.reads.count(ReadServed::Any, 1),
-                    _ => self.reads.count(ReadServed::Session, 1),
-                }
-                // This replica may lack any write acknowledged after its group clock.
-                let age_ms = now_ms.saturating_sub(HybridTime(found.clock).ms());
-                age_ms + limits::CLOCK_BOUND.as_millis() as u64
-            }
-        };
+        served.staleness_ms = found.staleness_ms(now_ms);
+        match (found.staleness, &lookup.consistency) {
+            (Some(_), _) => {}
+            (None, ReadConsistency::Any) => self.reads.count(ReadServed::Any, 1),
+            (None, _) => self.reads.count(ReadServed::Session, 1),
+        }
         let entries = found.entries.into_iter().map(|found| found.map(response::entry));
         Ok((entries.collect(), served, found.validity))
     }

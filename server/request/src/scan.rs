@@ -8,6 +8,8 @@
 //! acknowledged before it began. Of two concurrent writes on different shards, it may show only the
 //! later one.
 //!
+//! **Short scans** of one shard need no fixed version if their caller ignores it (`short`).
+//!
 //! **Splits and moves.** Page requests carry their shard's epoch. If a shard has changed, the scan
 //! reopens all shards at the same version and continues after the last key returned, without gaps
 //! or duplicates.
@@ -34,6 +36,7 @@ mod merge;
 pub(crate) mod shard;
 pub(crate) mod query;
 pub(crate) mod page;
+mod short;
 pub mod fix_version;
 mod stream;
 
@@ -116,7 +119,7 @@ impl Scan {
 
     async fn begin_unboxed(
         router: Arc<Router>,
-        request: v1::ScanRequest,
+        mut request: v1::ScanRequest,
         ctx: RequestContext,
     ) -> Result<Scan, Fault> {
         limits::check_scan(&request)?;
@@ -140,6 +143,8 @@ impl Scan {
             }
             resolved => resolved?,
         };
+        // Only a first page can be short.
+        request.ignores_version &= spec.token().version == 0;
         let page_bytes = match request.page_bytes as usize {
             0 => SCAN_PAGE_BYTES,
             requested => requested.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
@@ -274,7 +279,28 @@ impl Scan {
         Ok(page)
     }
 
+    /// Reads the first page from the ring's only shard. Returns `None` if the ring has several.
+    async fn sole_shard_page(
+        &mut self,
+        ctx: &RequestContext,
+    ) -> Option<Result<v1::ScanResponse, Fault>> {
+        shard::sole_shard(&*self.router.map().current()?, self.ring)?;
+        let page = self.single_shard_page(ctx).await;
+        let has_split = |fault: &Fault| {
+            fault.reason == Reason::StaleRoute || fault.text(metadata::FIELD) == Some("only_shard")
+        };
+        (!page.as_ref().is_err_and(has_split)).then_some(page)
+    }
+
     async fn multi_shard_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        if self.request.ignores_version {
+            let page = self.sole_shard_page(ctx).await;
+            // A lane's shard has only a part of the range.
+            self.request.ignores_version = false;
+            if let Some(page) = page {
+                return page;
+            }
+        }
         let (began, mut backoff) = (Instant::now(), Duration::ZERO);
         loop {
             let epoch = self.router.map().epoch();

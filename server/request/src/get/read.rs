@@ -43,6 +43,7 @@ pub(crate) const GET_BATCH_MAX: usize = 64;
 const CACHED_KEYS_MAX: usize = GET_BATCH_MAX;
 
 /// Entries read, and the log position of the state that they came from.
+#[derive(Default)]
 pub(crate) struct ReadResult {
     /// In the order of the keys; `None` where the key is absent.
     pub(crate) entries: Vec<Option<Versioned>>,
@@ -490,6 +491,18 @@ impl KeyQuery {
 }
 
 impl ReadResult {
+    /// Returns an upper bound of the staleness, for a read that began at `now_ms`.
+    pub(crate) fn staleness_ms(&self, now_ms: u64) -> u64 {
+        match self.staleness {
+            Some(age) => u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
+            // This replica may lack any write acknowledged after its group clock.
+            None => {
+                let age_ms = now_ms.saturating_sub(HybridTime(self.clock).ms());
+                age_ms + limits::CLOCK_BOUND.as_millis() as u64
+            }
+        }
+    }
+
     /// Returns the entries' earliest expiry above `version`.
     fn first_expiry_after(&self, version: u64) -> Option<u64> {
         let expiries = self.entries.iter().flatten().filter(|found| !found.tombstone);
@@ -541,16 +554,7 @@ mod tests {
     }
 
     fn found(entries: Vec<Option<Versioned>>) -> ReadResult {
-        let (position, validity) = (Position::default(), Validity::default());
-        ReadResult {
-            entries,
-            position,
-            arc: None,
-            clock: 0,
-            expiry_version: 0,
-            staleness: None,
-            validity,
-        }
+        ReadResult { entries, ..ReadResult::default() }
     }
 
     #[test]

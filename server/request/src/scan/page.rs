@@ -26,6 +26,7 @@ use coracle_raft::types::Position;
 use coracle_storage::Error as StorageError;
 use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
 use coracle_storage::state::{Cursor, View, key};
+use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
 use super::query;
@@ -52,6 +53,9 @@ const DEAD_KEYS_MIN: usize = 4_096;
 const DEAD_KEY_BYTES: usize = 2 << 10;
 /// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
+/// Keys after one with that many versions that a forward page leaves by a seek at their second
+/// version. Busy keys, such as counters, tend to be neighbours.
+const EAGER_SEEKS: usize = 8;
 /// Examined versions that a query's read of one key counts as, which allows a page a thousand.
 const STEPS_PER_READ: usize = 32;
 /// Entries whose keys a query reads together, and so in parallel from a slow disk.
@@ -77,6 +81,8 @@ pub(crate) struct PageSpec {
     token: ScanToken,
     /// The version after which no examined key may have changed.
     unchanged_since: Option<u64>,
+    /// Whether one shard must have all keys of the range.
+    is_whole: bool,
     query: Option<Arc<QuerySpec>>,
 }
 
@@ -130,6 +136,10 @@ struct DeadKeys {
 }
 
 impl Page {
+    pub(super) fn entries(&self) -> &[v1::KeyValue] {
+        &self.entries
+    }
+
     /// Returns the keys of a forward page, and the start of the next one unless this is the last.
     pub(crate) fn into_keys(self) -> (Vec<Bytes>, Option<Bytes>) {
         let next = (!self.done).then(|| [&self.last_key[..], &[0]].concat().into());
@@ -207,6 +217,7 @@ impl PageSpec {
             page_entries: page_entries(request),
             token,
             unchanged_since,
+            is_whole: request.ignores_version,
             query: query.map(|query| {
                 let (keyspace_name, revision) = (keyspace.name.clone(), keyspace.revision);
                 Arc::new(QuerySpec { query, keyspace_name, revision })
@@ -236,6 +247,42 @@ impl PageSpec {
         &self.token
     }
 
+    /// Returns the same page with at most this many entries and bytes.
+    pub(super) fn shortened(&self, entries: usize, bytes: usize) -> PageSpec {
+        let (page_entries, page_bytes) =
+            (self.page_entries.min(entries), self.page_bytes.min(bytes));
+        PageSpec { page_entries, page_bytes, ..self.clone() }
+    }
+
+    /// Returns whether a page is the scan's last.
+    pub(super) fn ends_with(&self, page: &Page) -> bool {
+        page.done || self.token.remaining.is_some_and(|keys| keys <= page.entries.len() as u64)
+    }
+
+    /// Returns the entities whose locks concern the page. `position` is that of its only entity.
+    pub(super) fn scope(&self, position: Option<u64>) -> LockScope {
+        let keyspace = self.keyspace;
+        match position {
+            Some(position) => LockScope::Entities([Entity { keyspace, position }].into()),
+            None => LockScope::Keyspace(keyspace),
+        }
+    }
+
+    /// Returns whether a shard may serve the page. `epoch` is the caller's, or 0.
+    pub(super) fn is_served_by(
+        &self,
+        shard: &Descriptor,
+        epoch: u64,
+        position: Option<u64>,
+    ) -> bool {
+        if let Some(position) = position {
+            return shard.owns(self.keyspace, position);
+        }
+        let needs_ring = self.is_whole && !Mutant::ListsPartOfRing.enabled();
+        shard.arc.is_some_and(|arc| !needs_ring || arc == (0, 0))
+            && (epoch == 0 || epoch == shard.epoch)
+    }
+
     /// Returns whether the range or the limit is exhausted.
     fn is_exhausted(&self) -> bool {
         self.remaining.is_empty() || self.token.remaining == Some(0)
@@ -248,12 +295,13 @@ impl PageSpec {
 
     /// Converts a page into a response.
     pub(crate) fn response(&self, page: Page, served: v1::Served) -> v1::ScanResponse {
+        let done = self.ends_with(&page);
         let last =
             if page.last_key.is_empty() { self.token.last_key.clone() } else { page.last_key };
         let mut token = self.token.advance(last, page.entries.len() as u64);
         token.version = page.version;
         v1::ScanResponse {
-            done: page.done || token.remaining == Some(0),
+            done,
             entries: page.entries,
             version: page.version,
             resume_token: token.encode(),
@@ -296,11 +344,7 @@ pub(crate) async fn read_page(
     position: Option<u64>,
     deadline: Instant,
 ) -> Result<(Page, Position), ServeError> {
-    let keyspace = spec.keyspace;
-    let scope = match position {
-        Some(position) => LockScope::Entities([Entity { keyspace, position }].into()),
-        None => LockScope::Keyspace(keyspace),
-    };
+    let (keyspace, scope) = (spec.keyspace, spec.scope(position));
     let fixed = match (fixed, spec.token.version) {
         (Some(fixed), _) => fixed,
         (None, 0) => group.choose_version(None, &scope, deadline).await?,
@@ -309,10 +353,7 @@ pub(crate) async fn read_page(
     let version = fixed.version;
     let page_spec = spec.clone();
     let read_fn = move |view: &ReadView| {
-        let serves = |descriptor: &&Descriptor| match position {
-            Some(position) => descriptor.owns(page_spec.keyspace, position),
-            None => descriptor.arc.is_some() && (epoch == 0 || epoch == descriptor.epoch),
-        };
+        let serves = |shard: &&Descriptor| page_spec.is_served_by(shard, epoch, position);
         let descriptor = view.descriptor.as_ref().filter(serves);
         let descriptor =
             descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
@@ -522,6 +563,8 @@ struct KeyIter<'a> {
     values: BytesMut,
     examined: usize,
     examined_bytes: usize,
+    /// What is left of [`EAGER_SEEKS`].
+    eager_seeks: usize,
     dead: DeadKeys,
 }
 
@@ -545,6 +588,7 @@ impl<'a> KeyIter<'a> {
             values: BytesMut::with_capacity(VALUES_BYTES),
             examined: 0,
             examined_bytes: 0,
+            eager_seeks: 0,
             dead: DeadKeys::default(),
         }
     }
@@ -557,6 +601,8 @@ impl<'a> KeyIter<'a> {
     fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
         let mut found = None;
         let (mut steps, bytes_before) = (0, self.examined_bytes);
+        let is_eager = self.eager_seeks > 0 && !self.reverse;
+        self.eager_seeks = self.eager_seeks.saturating_sub(1);
         while let Some((physical, stored)) = self.cursor.entry()? {
             let (prefix, version) = split(physical)?;
             if steps == 0 {
@@ -580,6 +626,9 @@ impl<'a> KeyIter<'a> {
             }
             self.cursor.advance();
             if steps > STEPS_BEFORE_SEEK {
+                self.eager_seeks = EAGER_SEEKS;
+            }
+            if steps > STEPS_BEFORE_SEEK || (is_eager && steps > 1 && found.is_some()) {
                 self.skip(&mut found)?;
                 break;
             }

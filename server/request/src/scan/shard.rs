@@ -1,18 +1,20 @@
 //! Serves a scan's requests to one shard: a page, or a version to fix with its first page.
 
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, RingId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use coracle_raft::types::Position;
 use coracle_server_base::metrics::Stage;
 use tokio::time::Instant;
 
 use super::page::{self, FixSpec, Page, PageSpec};
+use super::short;
 use crate::call::context::Origin;
 use crate::call::error::{ServeError, mismatched};
 use crate::call::trace::TraceStep;
+use crate::get::consistency::{Lookup, ReadConsistency, required_consistency};
 use crate::route::feature::{Feature, Replica};
 use crate::route::keyspaces::open_keyspace;
 use crate::route::place::{Place, ServedBy};
@@ -21,7 +23,8 @@ use crate::route::place::{Place, ServedBy};
 pub(crate) struct Pages;
 
 impl Feature for Pages {
-    type Work = PageSpec;
+    /// The page, and for a [short] read the freshness that it needs.
+    type Work = (PageSpec, Option<Lookup>);
 
     fn resolve(
         &self,
@@ -33,8 +36,10 @@ impl Feature for Pages {
         limits::check_scan(request)?;
         let keyspace = open_keyspace(map, &request.keyspace, origin)?;
         let spec = PageSpec::new(map, keyspace, request)?;
-        let place = match (spec.entity(keyspace), request.only_shard.filter(|it| it.shard != 0)) {
-            (Some(entity), route) => Place::of_key(map, keyspace, &entity, route),
+        let sole = || sole_shard(map, keyspace.ring).filter(|_| request.ignores_version);
+        let route = request.only_shard.filter(|it| it.shard != 0);
+        let place = match (spec.entity(keyspace), route.or_else(sole)) {
+            (Some(entity), _) => Place::of_key(map, keyspace, &entity, route),
             (None, _) if keyspace.id == SYSTEM_KEYSPACE => Place::of_key(map, keyspace, b"", None),
             (None, Some(route)) => Place::of_shard(route, keyspace.id, Some(keyspace.ring)),
             (None, None) => {
@@ -43,16 +48,49 @@ impl Feature for Pages {
                 return Err(Fault::invalid("only_shard", message));
             }
         };
-        Ok((Place { served_by: ServedBy::FreshReplica, is_one_entity: false, ..place }, spec))
+        let mut freshness = None;
+        // A closed keyspace may take imports, which write below the group clock.
+        if request.ignores_version && spec.token().version == 0 && !keyspace.is_closed() {
+            let (read, shard) = (request.read.as_ref(), (place.shard, place.epoch));
+            match required_consistency(read, shard, Some(map))? {
+                ReadConsistency::AtVersion(_) | ReadConsistency::UnchangedSince(_) => {}
+                level => freshness = Some(Lookup::new(keyspace, Vec::new(), level)?),
+            }
+        }
+        let served_by = match freshness.as_ref().map(|it| &it.consistency) {
+            Some(ReadConsistency::Any) => ServedBy::AnyReplica,
+            _ => ServedBy::FreshReplica,
+        };
+        Ok((Place { served_by, is_one_entity: false, ..place }, (spec, freshness)))
     }
 
-    async fn serve(&self, mut at: Replica<'_>, spec: PageSpec) -> Result<Answer, Fault> {
+    async fn serve(&self, mut at: Replica<'_>, work: Self::Work) -> Result<Answer, Fault> {
+        let (spec, freshness) = work;
         let (began, Place { epoch, position, .. }) = (Instant::now(), at.place);
         at.check_keyspace()?;
+        if let Some(freshness) = freshness
+            && let Some(read) =
+                short::read(&at, &spec, &freshness).await.map_err(|error| at.fault(error))?
+        {
+            let served = end_read(&mut at, Some(&read.page), read.position, began)?;
+            let served = v1::Served { staleness_ms: read.staleness_ms, ..served };
+            return Ok(Answer::Scan(spec.response(read.page, served)));
+        }
         let read = page::read_page(&at.group, &spec, None, epoch, position, at.ctx.deadline).await;
         let (page, read_at) = read.map_err(|error| at.fault(explain(Some(&spec), error)))?;
         let served = end_read(&mut at, Some(&page), read_at, began)?;
         Ok(Answer::Scan(spec.response(page, served)))
+    }
+}
+
+/// Returns the route to a ring's only shard. The replica checks that its arc is still the whole
+/// ring, which a node of release 0.6.0 would not.
+pub(super) fn sole_shard(map: &ShardMap, ring: RingId) -> Option<v1::Route> {
+    match map.ring(ring).shards() {
+        [shard] if map.active_version() >= formats::SHORT_SCANS => {
+            Some(v1::Route { shard: shard.id.0, shard_epoch: 0 })
+        }
+        _ => None,
     }
 }
 

@@ -88,6 +88,8 @@ struct Progress {
     id: ScanId,
     reading: Reading,
     is_resumed: bool,
+    /// Whether the scan may be short, whose version no hold must keep.
+    ignores_version: bool,
     /// Whether the scan may be open, through this stream or an earlier one.
     is_open: bool,
     has_page: bool,
@@ -104,6 +106,7 @@ impl Progress {
         }
         self.id.version = page.version;
         let is_end = match self.reading {
+            _ if page.done && is_first && self.ignores_version => true,
             Reading::Unknown => page.done && !self.has_sent && !self.is_resumed,
             Reading::ToEnd | Reading::Page => page.done,
             Reading::Renewal => false,
@@ -140,6 +143,7 @@ async fn run(scan: Scan, holds: Arc<Holds>, reader: ReaderChannels) {
         id: ScanId { keyspace, version, digest },
         reading: scan.ctx.reading,
         is_resumed,
+        ignores_version: scan.request.ignores_version,
         is_open: is_resumed,
         has_page: false,
         has_sent: false,

@@ -25,4 +25,5 @@ mod service_runs;
 mod service_scan;
 mod service_scan_holds;
 mod service_scan_readers;
+mod service_short_scans;
 mod service_split;

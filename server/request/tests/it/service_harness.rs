@@ -402,6 +402,14 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
     }
 }
 
+/// Returns [`shard_map`] with only shard 2, which has the whole ring.
+pub(crate) fn one_shard_map(epoch: u64) -> v1::ShardMap {
+    let mut map = shard_map(epoch);
+    map.shards.retain(|shard| [0, 2].contains(&shard.id));
+    (map.shards[1].start, map.shards[1].end) = (0, 0);
+    map
+}
+
 /// Returns [`shard_map`] with `subscriptions` (id 3), and with the ring `us`. Node 1 holds its two
 /// shards, 7 and 8. Its keyspaces are `users-us` (id 4, whole keys), `queues-us` and
 /// `subscriptions-us`.
@@ -444,6 +452,11 @@ impl Nodes {
     /// Starts both nodes with [`ring_map`].
     pub(crate) async fn start_with_rings() -> Nodes {
         Nodes::start_in(None, ring_map(1)).await
+    }
+
+    /// Starts both nodes with [`one_shard_map`].
+    pub(crate) async fn start_with_one_shard() -> Nodes {
+        Nodes::start_in(None, one_shard_map(1)).await
     }
 
     /// Starts both nodes on real threads and files, for tests that run in real time.

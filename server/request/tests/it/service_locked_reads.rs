@@ -124,6 +124,21 @@ async fn scans_and_snapshots_include_a_batch_from_a_faster_clock() {
     nodes.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_short_scan_waits_for_a_batch_and_includes_it() {
+    let (nodes, key) = (Nodes::start().await, key_on(3));
+    let pending = Pending::prepare(&nodes).await;
+    let (start, end) = (key.clone().into(), format!("{key}\0").into());
+    let request = v1::ScanRequest { start, end, ignores_version: true, ..scan() };
+    {
+        let mut scanned = pin!(pages(&nodes.two, request));
+        timeout(PAUSE, &mut scanned).await.expect_err("it waits");
+        pending.resolve(pending.group.clock() + HybridTime::at_ms(300).0).await;
+        assert_eq!(keys(&scanned.await.unwrap()), [key]);
+    }
+    nodes.stop().await;
+}
+
 /// Erasures and the cleanup of deleted keyspaces are such delete-ranges.
 #[tokio::test(start_paused = true)]
 async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
