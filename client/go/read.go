@@ -3,6 +3,7 @@
 package coracle
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/binary"
@@ -114,8 +115,9 @@ func AnyStaleness() ReadOption {
 	return func(r *reading) { r.wire.Consistency, r.anyReplica = v1.Consistency_CONSISTENCY_ANY, true }
 }
 
-// AfterWrite lets the nearest replica serve a Get once it has the write with this [Result.Mark],
-// from any process. Other reads, and those with an empty or damaged mark, are linearizable.
+// AfterWrite lets the nearest replica serve a Get, or a List of one shard, once it has the write with
+// this [Result.Mark], from any process. Other reads, and those with an empty or damaged mark, are
+// linearizable.
 func AfterWrite(mark string) ReadOption {
 	return func(r *reading) { r.mark, r.wire.Consistency, r.wire.MaxStalenessMs = mark, 0, 0 }
 }
@@ -155,7 +157,10 @@ func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (*E
 	var response *v1.PipelineResponse
 	var err error
 	if r.mark != "" && r.wire.AtVersion == 0 {
-		response = c.getAfter(ctx, get.Key, r.mark)
+		response = c.readAfter(ctx, get.Key, r.mark, func(read *v1.ReadOptions, route *v1.Route) *v1.PipelineRequest {
+			get := &v1.GetRequest{Keyspace: c.keyspace, Key: get.Key, Read: read, Route: route}
+			return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}}
+		})
 	}
 	if response == nil {
 		call := &call{keyspace: c.keyspace, key: get.Key, anyReplica: r.anyReplica}
@@ -172,8 +177,10 @@ func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (*E
 	return entry, nil
 }
 
-// getAfter asks the nearest replica once. It returns nil if the leader must serve the read.
-func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.PipelineResponse {
+// readAfter asks the nearest replica of a key once. It returns nil if the leader must serve the read.
+func (c *Client) readAfter(
+	ctx context.Context, key []byte, mark string, build func(*v1.ReadOptions, *v1.Route) *v1.PipelineRequest,
+) *v1.PipelineResponse {
 	shard := c.cluster.routes.Load().shard(c.keyspace, key)
 	token := tokenOf(mark, shard)
 	if token == nil {
@@ -186,12 +193,10 @@ func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.Pipe
 	}
 	call := &call{keyspace: c.keyspace, key: key, anyReplica: true, deadline: time.Now().Add(share)}
 	read := &v1.ReadOptions{Consistency: v1.Consistency_CONSISTENCY_SESSION, Session: token}
-	route := &v1.Route{Shard: shard.Id, ShardEpoch: shard.Epoch}
-	get := &v1.GetRequest{Keyspace: c.keyspace, Key: key, Read: read, Route: route}
-	request := c.cluster.traced(ctx, &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}})
+	request := c.cluster.traced(ctx, build(read, &v1.Route{Shard: shard.Id, ShardEpoch: shard.Epoch}))
 	response, _ := c.cluster.exchange(ctx, call, c.cluster.choose(call), c.cluster.attemptTimeout(), request)
 	// An index says nothing about another shard's log.
-	if response.GetGet().GetServed().GetShard() == shard.Id {
+	if cmp.Or(response.GetGet().GetServed(), response.GetScan().GetServed()).GetShard() == shard.Id {
 		return response
 	}
 	return nil

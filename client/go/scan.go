@@ -23,6 +23,9 @@ const keyBytesMax = 4 << 10
 // longer one is damaged.
 const positionBytesMax = 2 * keyBytesMax
 
+// shortScanVersion is the active version from which one shard serves a short scan like a get.
+const shortScanVersion = 7
+
 // scanRenewAfter is how often a reader asks for a page only to show that it goes on. Shards keep a
 // scan's version for five minutes after each page, and those already received can take longer.
 const scanRenewAfter = 30 * time.Second
@@ -119,8 +122,26 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 	return c.pages(ctx, keys, options, false)
 }
 
+func (r *reading) scanOf(keyspace string, keys Range) *v1.ScanRequest {
+	scan := &v1.ScanRequest{Keyspace: keyspace, Read: r.wire, ResumeToken: r.resume, Index: r.query}
+	scan.Limit, scan.Reverse, scan.KeysOnly = r.limit, r.reverse, r.keysOnly
+	scan.Start, scan.End, scan.Prefix = keys.bounds()
+	return scan
+}
+
+func (r *reading) pageOf(part *v1.ScanResponse) Page {
+	page := Page{Version: Version(part.Version), Token: part.ResumeToken, IsLast: part.Done}
+	for _, pair := range part.Entries {
+		if page.Entries = append(page.Entries, entryOf(string(pair.Key), pair.Entry)); r.query != nil {
+			page.positions = append(page.positions, pair.Position)
+		}
+	}
+	return page
+}
+
 // pages yields a scan's pages. A caller that readsToEnd does not come back with their tokens, so
-// the shards keep no history for a scan that soon ends.
+// the shards keep no history for a scan that soon ends. Nor does it use their version, so one shard
+// can answer a short scan like a get.
 func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, readsToEnd bool) iter.Seq2[Page, error] {
 	return func(yield func(Page, error) bool) {
 		r := readingOf(options)
@@ -128,9 +149,8 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 			yield(Page{}, r.err)
 			return
 		}
-		scan := &v1.ScanRequest{Keyspace: c.keyspace, Read: r.wire, ResumeToken: r.resume, Index: r.query}
-		scan.Limit, scan.Reverse, scan.KeysOnly = r.limit, r.reverse, r.keysOnly
-		scan.Start, scan.End, scan.Prefix = keys.bounds()
+		scan := r.scanOf(c.keyspace, keys)
+		scan.IgnoresVersion = readsToEnd
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
 		pages.hasPages = true
@@ -156,12 +176,7 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 				c.cluster.cache.forgetRange(c.keyspace, keys)
 			}
 			scan.ResumeToken = part.ResumeToken
-			page := Page{Version: Version(part.Version), Token: part.ResumeToken, IsLast: part.Done}
-			for _, pair := range part.Entries {
-				if page.Entries = append(page.Entries, entryOf(string(pair.Key), pair.Entry)); r.query != nil {
-					page.positions = append(page.positions, pair.Position)
-				}
-			}
+			page := r.pageOf(part)
 			if !yield(page, nil) || part.Done {
 				return
 			}
@@ -187,7 +202,10 @@ func (c *Client) scanRenewer(ctx context.Context, keys Range, options []ReadOpti
 func (c *Client) collect(
 	ctx context.Context, keys Range, options ...ReadOption,
 ) (entries []*Entry, positions [][]byte, err error) {
-	for page, err := range c.Pages(ctx, keys, options...) {
+	if page := c.pageAfter(ctx, keys, readingOf(options)); page.IsLast {
+		return page.Entries, page.positions, nil
+	}
+	for page, err := range c.pages(ctx, keys, options, true) {
 		if err != nil {
 			return nil, nil, err
 		}
@@ -196,8 +214,29 @@ func (c *Client) collect(
 	return entries, positions, nil
 }
 
+// pageAfter reads a scan's first page from the nearest replica, if the read has a mark that allows it.
+// A shard that lacks a part of the range refuses.
+func (c *Client) pageAfter(ctx context.Context, keys Range, r *reading) Page {
+	if r.mark == "" || r.err != nil || r.wire.AtVersion != 0 ||
+		c.cluster.routes.Load().GetActiveVersion() < shortScanVersion {
+		return Page{}
+	}
+	first := []byte(max(keys.Start, keys.Prefix, "\x00"))
+	response := c.readAfter(ctx, first, r.mark, func(read *v1.ReadOptions, route *v1.Route) *v1.PipelineRequest {
+		scan := r.scanOf(c.keyspace, keys)
+		scan.Read, scan.OnlyShard, scan.IgnoresVersion = read, route, true
+		return &v1.PipelineRequest{Needs: r.needs(), Operation: &v1.PipelineRequest_Scan{Scan: scan}}
+	})
+	if response == nil {
+		return Page{}
+	}
+	c.cluster.cache.forgetRange(c.keyspace, keys)
+	return r.pageOf(response.GetScan())
+}
+
 // List returns up to limit entries after the cursor, which is "" at first, and the next cursor,
 // which is "" at the end. A cursor is URL-safe and never expires; each call reads the newest state.
+// Up to 1,000 keys of one shard are read like a Get, and with its options for freshness.
 func (c *Client) List(
 	ctx context.Context, keys Range, limit int, cursor string, options ...ReadOption,
 ) (entries []*Entry, next string, err error) {
@@ -216,7 +255,8 @@ func (c *Client) List(
 	case limit < 1 || limit > rangeKeysMax:
 		return nil, "", refusal(InvalidArgument, "the limit is %d, must be 1 to %d", limit, rangeKeysMax)
 	case cursor != "" && (err != nil || !hasHead || last == "" || len(last) > lastBytesMax):
-		return nil, "", refusal(InvalidArgument, "the cursor is damaged, or of the other direction or kind of list")
+		return nil, "", refusal(InvalidArgument, "the cursor is damaged, or from another kind of list or the "+
+			"other direction: omit it to get the first page")
 	case last == "":
 	case r.query != nil:
 		options = append(options, func(r *reading) { r.query.After = []byte(last) })

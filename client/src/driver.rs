@@ -30,7 +30,7 @@ use crate::page_nodes::PageNodes;
 use crate::pipeline::{Pipeline, Tasks, WhenFull};
 use crate::replica_selector::ReplicaSelector;
 use crate::retry::Failure;
-use crate::route::{Leader, Route};
+use crate::route::{Leader, Route, key_on_one_shard};
 use crate::session::{Consistency, OpenWrite};
 use crate::span::{CallSpan, ContextSource};
 use crate::stats::Counters;
@@ -69,7 +69,7 @@ pub(crate) struct Driver {
     pushes: PushOrder,
     pub(crate) known_queues: parking_lot::Mutex<coracle_proto::queue::KnownQueues>,
     selector: ReplicaSelector,
-    /// Hedging state for gets and for batch gets.
+    /// Hedging state for gets, and for batch gets and lists.
     hedging: [HedgePolicy; 2],
     tasks: Tasks,
     _stop: DropGuard,
@@ -426,11 +426,17 @@ impl<'a> RetryLoop<'a> {
                 get.route = wire_route;
                 get.read = get.read.take().or_else(|| self.read_options(Some(route)));
             }
+            // After a split, the node refuses a page of the whole ring, and a stream takes over.
+            Operation::Scan(scan)
+                if key_on_one_shard(&route.map, scan).as_ref() != Some(&self.call.key) => {}
+            Operation::Scan(scan) => {
+                (scan.only_shard, scan.read) = (wire_route, self.read_options(Some(route)));
+            }
             // Batch gets carry no route. Nor do the node-to-node operations below.
             Operation::BatchGet(get) => {
                 get.read = get.read.take().or_else(|| self.read_options(None));
             }
-            Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => {}
+            Operation::FixVersion(_) | Operation::PinVersion(_) => {}
             Operation::ImportArc(_) | Operation::Step(_) => {}
             Operation::Put(put) => (put.route, put.request_id) = (wire_route, id),
             Operation::Delete(delete) => (delete.route, delete.request_id) = (wire_route, id),

@@ -246,6 +246,7 @@ fn needs_of(operation: &Operation) -> u64 {
             write.operations.iter().fold(0, |needs, part| needs | features::of_operation(part))
         }
         Operation::Commit(commit) => features::of_commit(&commit.items),
+        Operation::Scan(scan) if scan.index.is_some() => features::INDEX_QUERY,
         _ => 0,
     }
 }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use bytes::Bytes;
+use coracle_proto::index::Query;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{self, ReplicaRole, RingId, ShardMap};
-use coracle_proto::v1;
+use coracle_proto::{entity, formats, v1};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
@@ -477,6 +479,24 @@ impl Route {
             .or_else(|| rotated().next())
             .or(self.leader.node)
     }
+}
+
+/// Returns the key by which to route a page whose keys all lie on one shard: their entity, or an
+/// empty key in a ring of one shard. `None` if they may not, or if the cluster has no short scans.
+pub(crate) fn key_on_one_shard(map: &ShardMap, scan: &v1::ScanRequest) -> Option<Bytes> {
+    if map.active_version() < formats::SHORT_SCANS {
+        return None;
+    }
+    let (keyspace, _) = map.requested_keyspace(&scan.keyspace)?;
+    let entity = match Query::of(keyspace, scan).ok()? {
+        Some(query) => query.entity().map(Bytes::copy_from_slice),
+        None => {
+            let (start, end) = entity::bounds(&scan.start, &scan.end, &scan.prefix)?;
+            let entity = keyspace.rule.entity_of_range(&start, &end.unwrap_or_default());
+            entity.map(Bytes::copy_from_slice)
+        }
+    };
+    entity.or_else(|| (map.ring(keyspace.ring).shards().len() == 1).then(Bytes::new))
 }
 
 /// Returns whether a node in this state can serve reads.

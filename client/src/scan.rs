@@ -27,6 +27,7 @@ mod list;
 mod query;
 mod renewal;
 
+use list::Freshness;
 pub use list::Listing;
 pub use query::{FieldValue, FieldValues};
 use renewal::Renewal;
@@ -72,6 +73,7 @@ pub struct Scan {
     request: v1::ScanRequest,
     /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
+    freshness: Freshness,
 }
 
 /// Consecutive entries of a scan. They share one buffer, so copy any that you keep for long.
@@ -97,12 +99,12 @@ impl Scan {
             end: end.unwrap_or_default(),
             ..Default::default()
         };
-        Scan { context, request, is_empty }
+        Scan { context, request, is_empty, freshness: Freshness::default() }
     }
 
     /// Scans with a complete request.
     pub(crate) fn of(context: CallContext, request: v1::ScanRequest) -> Scan {
-        Scan { context, request, is_empty: false }
+        Scan { context, request, is_empty: false, freshness: Freshness::default() }
     }
 
     /// Restricts the range to keys with this prefix.
@@ -165,7 +167,7 @@ impl Scan {
     /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
         // Its reader sees no token with which to come back.
-        ScanStream { pages: self.pages_to_end(), buffered: VecDeque::new() }
+        ScanStream { pages: self.ignoring_version().pages_to_end(), buffered: VecDeque::new() }
     }
 
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
@@ -180,11 +182,20 @@ impl Scan {
     }
 
     /// Like [`Scan::pages_to_end`], for the clients of other languages, which take one page and
-    /// resume for the next. They drop a page of one byte, which only keeps the version.
+    /// resume for the next. They drop a page of one byte, which only keeps the version, and show
+    /// that version to nobody.
     #[doc(hidden)]
     pub fn page_to_end(self) -> Pages {
         let reading = if self.request.page_bytes == 1 { Reading::Renewal } else { Reading::Page };
-        self.open(Some(reading))
+        self.ignoring_version().open(Some(reading))
+    }
+
+    /// Lets one shard answer a short scan like a get.
+    fn ignoring_version(mut self) -> Scan {
+        let v1::ScanRequest { read, resume_token, only_shard, .. } = &self.request;
+        let is_newest = read.is_none() && resume_token.is_empty();
+        self.request.ignores_version = is_newest && only_shard.is_none();
+        self
     }
 
     fn open(self, reading: Option<Reading>) -> Pages {

@@ -34,6 +34,7 @@ impl ContextSource {
             Operation::Write(it) => ("write", it.operations.len()),
             Operation::Commit(it) => ("commit", it.items.len()),
             Operation::DeleteRange(_) => ("delete_range", 1),
+            Operation::Scan(_) => ("scan", 1),
             Operation::Queue(it) => match it.kind {
                 Some(Kind::Take(_)) => ("take", 1),
                 Some(Kind::Extend(_)) => ("extend", 1),

@@ -596,6 +596,7 @@ impl Model {
         let write = match operation.clone() {
             Operation::Get(get) => return self.get(node, &get),
             Operation::BatchGet(batch) => return self.batch_get(node, &batch),
+            Operation::Scan(scan) => return Ok(self.first_page(node, scan)?),
             Operation::DeleteRange(range) => return Ok(self.delete_range(node, &range)?),
             Operation::Commit(commit) => return Ok(self.commit(node, &commit)?),
             Operation::Queue(request) => return Ok(self.queue_call(node, request)?),

@@ -41,7 +41,7 @@ pub enum Kind {
     /// Reads one page; no scan stays open. Answers `Page`.
     ScanPage(Scan),
     /// Reads `limit` keys after a cursor, if any. Answers `Value`: the items and the next cursor.
-    List(Scan, Option<String>),
+    List(Scan, Option<String>, ReadOptions),
     /// Deletes a range, or a part of it. Answers `Deleted`.
     DeleteRange(DeleteRange),
     /// Acquires a lock, which the handle then renews under the number of this call. Answers
@@ -113,7 +113,7 @@ pub struct Step {
     pub writes: Vec<Operation>,
 }
 
-/// The options of a get or multi-get.
+/// The options of a get, a multi-get or a list. A list has its version in its scan.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
     /// `None` for the client's default. See [`options::consistency`](crate::options::consistency).
@@ -221,7 +221,8 @@ pub struct Scan {
     pub page_bytes: Option<u32>,
     /// Token of the previous page; empty for the first.
     pub resume_token: Bytes,
-    /// Whether the caller sees no tokens, so that the scan's hold can end with its last page.
+    /// Whether the caller sees no tokens and no version, so that the scan's hold can end with its
+    /// last page.
     pub to_end: bool,
 }
 
@@ -283,7 +284,9 @@ impl Call {
             Kind::Get(_, options) | Kind::MultiGet(_, options) => options.check(),
             Kind::Write(operation) => operation.check(),
             Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
-            Kind::ScanPage(scan) | Kind::List(scan, _) => {
+            Kind::ScanPage(scan) => scan.query.as_deref().map_or(Ok(()), Query::check),
+            Kind::List(scan, _, options) => {
+                options.check()?;
                 scan.query.as_deref().map_or(Ok(()), Query::check)
             }
             Kind::DeleteRange(delete) => delete.check(),

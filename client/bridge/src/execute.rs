@@ -52,7 +52,9 @@ pub(crate) async fn execute(
             let page = || scan_page(&keyspace, scan.clone(), deadline);
             Box::pin(resumption.guard(client, &scan.resume_token, false, page)).await
         }
-        Kind::List(scan, cursor) => Box::pin(list(&keyspace, scan, cursor, deadline)).await,
+        Kind::List(scan, cursor, options) => {
+            Box::pin(list(&keyspace, scan, cursor, options, deadline)).await
+        }
         Kind::DeleteRange(delete) => {
             let run = || delete_range(resumption, &keyspace, delete.clone(), deadline);
             if delete.mode != DeleteMode::Step && delete.resume_token.is_empty() {
@@ -167,10 +169,14 @@ async fn list(
     keyspace: &Keyspace,
     mut call: Scan,
     cursor: Option<String>,
+    options: ReadOptions,
     deadline: Deadline,
 ) -> Result<Answer, Failure> {
     let limit = usize::try_from(call.limit.take().unwrap_or_default()).unwrap_or(usize::MAX);
-    let scan = set(scan_of(keyspace, call), deadline.explicit(), scan::Scan::timeout);
+    let mut scan = set(scan_of(keyspace, call), deadline.explicit(), scan::Scan::timeout);
+    scan = set(scan, options.consistency, scan::Scan::consistency);
+    scan = set(scan, options.after_write.as_deref(), scan::Scan::after_write);
+    scan = if options.any_replica { scan.from_any_replica() } else { scan };
     let listing = async {
         let page = scan.list(limit, cursor.as_deref()).await?;
         Ok(Answer::Value(Value::Record(vec![

@@ -150,7 +150,8 @@
  */
 
 /**
- * One page of a list.
+ * One page of a list. A get's options for freshness apply to up to 1,000 keys on one shard, and
+ * only if the call itself has them.
  * @typedef {object} ListShape
  * @property {number} limit Greatest number of keys, from 1 to 10,000.
  * @property {boolean | undefined} [reverse] Descending key order.
@@ -254,8 +255,8 @@
 /** @typedef {CallOptions & NewKeyspace} KeyspaceOptions */
 /** @typedef {CallOptions & Changes & Retries & SubscriptionTimes} SubscriptionOptions */
 /** @typedef {Range & Changes & Pick<ScanOptions, "keysOnly" | "signal">} WatchOptions */
-/** @typedef {CallOptions & Range & ListShape} ListOptions */
-/** @typedef {CallOptions & FieldBounds & ListShape} QueryListOptions */
+/** @typedef {CallOptions & Range & ListShape & Freshness & AfterWrite} ListOptions */
+/** @typedef {CallOptions & FieldBounds & ListShape & Freshness & AfterWrite} QueryListOptions */
 /** @typedef {CallOptions & FieldBounds & Omit<ScanShape, "resume">} QueryScanOptions */
 /** @typedef {CallOptions & Numbering & Expiry} AppendOptions */
 /** @typedef {WaitOptions & LockExpiry} LockOptions */

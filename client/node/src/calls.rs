@@ -18,7 +18,7 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
         b"put" | b"delete" | b"increment" | b"append" | b"touch" => Kind::Write(operation(fields)?),
         b"batch" => Kind::Batch(operations(fields)?),
         b"scanPage" => Kind::ScanPage(scan(fields)?),
-        b"list" => Kind::List(scan(fields)?, fields.text("cursor")),
+        b"list" => Kind::List(scan(fields)?, fields.text("cursor"), read_options(fields)?),
         b"deleteRange" => Kind::DeleteRange(delete_range(fields, DeleteMode::Whole)),
         b"deleteStep" => Kind::DeleteRange(delete_range(fields, DeleteMode::Step)),
         b"lock" => Kind::Acquire(acquire(fields, true)),

@@ -8,7 +8,7 @@ from ._errors import InvalidArgumentError
 from ._native import Calls, Item
 from ._results import Listing
 from ._scans import scan_items
-from ._types import UNSET, Duration, FieldValue, Unset
+from ._types import UNSET, Consistency, Duration, FieldValue, Unset
 
 _NO_RANGE = (None, None, None)
 _BOUNDS = ("gt", "gte", "lt", "lte")
@@ -79,6 +79,10 @@ class Index(Described[Mode]):
         lte: FieldValue | Unset = UNSET,
         reverse: bool = False,
         keys_only: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        any_replica: bool = False,
+        after_write: str | Unset | None = UNSET,
         timeout: Duration | None = None,
     ) -> Steps[Listing]:
         """Reads one page of the keys with these values. See `scan` for the other arguments.
@@ -86,10 +90,18 @@ class Index(Described[Mode]):
         Args:
             limit: The most items to return, from 1 to 10,000.
             cursor: The `cursor` of the previous page. It does not expire.
+            consistency: As for `Client.get`, if up to 1,000 keys are read from one shard. Other
+                lists are linearizable, and none follows the client's default.
+            max_staleness: Likewise.
+            any_replica: Likewise.
+            after_write: Likewise.
         """
         query = self._query(values, (gt, gte, lt, lte))
         options = (limit, reverse, keys_only, self._at, None)
-        return Listing(*(yield self._calls.listing(_NO_RANGE, options, cursor, timeout, query)))
+        mark = None if after_write is UNSET else after_write or ""
+        freshness = (consistency, max_staleness, any_replica, mark)
+        listing = self._calls.listing(_NO_RANGE, options, cursor, freshness, timeout, query)
+        return Listing(*(yield listing))
 
     def _query(self, values: tuple[object, ...], bounds: tuple[object, ...]) -> tuple[object, ...]:
         equal = [_native_value(f"value {n} of the query", it) for n, it in enumerate(values, 1)]

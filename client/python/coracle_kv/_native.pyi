@@ -102,6 +102,7 @@ class Calls:
         bounds: _Arguments,
         options: _Arguments,
         cursor: object,
+        freshness: _Arguments,
         timeout: object,
         query: _Arguments | None = None,
     ) -> Call[tuple[list[Item], str | None]]: ...

@@ -10,7 +10,7 @@ from ._indexes import Index
 from ._native import Call, Entry
 from ._operations import expiry
 from ._results import Change, Counted, IndexInfo, Listing, Resolved, Written
-from ._types import Data, Duration, Moment
+from ._types import UNSET, Consistency, Data, Duration, Moment, Unset
 
 
 def _events(_: Call[Any], batch: list[Any]) -> list[Change | Resolved]:
@@ -270,6 +270,10 @@ class SharedCalls(Described[Mode]):
         end: Data | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        any_replica: bool = False,
+        after_write: str | Unset | None = UNSET,
         timeout: Duration | None = None,
     ) -> Steps[Listing]:
         """Reads one page of a range, at the newest version. See `scan` for the other arguments.
@@ -277,6 +281,13 @@ class SharedCalls(Described[Mode]):
         Args:
             limit: The most items to return, from 1 to 10,000.
             cursor: The `cursor` of the previous page. It does not expire.
+            consistency: As for `Client.get`, if up to 1,000 keys are read from one shard. Other
+                lists are linearizable, and none follows the client's default.
+            max_staleness: Likewise.
+            any_replica: Likewise.
+            after_write: Likewise.
         """
         keys, options = (start, end, prefix), (limit, reverse, keys_only, None, None)
-        return Listing(*(yield self._calls.listing(keys, options, cursor, timeout)))
+        mark = None if after_write is UNSET else after_write or ""
+        freshness = (consistency, max_staleness, any_replica, mark)
+        return Listing(*(yield self._calls.listing(keys, options, cursor, freshness, timeout)))

@@ -23,6 +23,9 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// The `consistency`, `max_staleness`, `any_replica` and `at` of a read.
 type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
+/// The `consistency`, `max_staleness`, `any_replica` and `after_write` of a list.
+type Freshness<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
+
 /// The `limit`, `reverse`, `keys_only`, `at` and `page_bytes` of a scan.
 type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
@@ -198,17 +201,25 @@ impl Calls {
         self.timed(Kind::ScanPage(scan), timeout)
     }
 
-    #[pyo3(signature = (bounds, options, cursor, timeout, query = None))]
+    #[pyo3(signature = (bounds, options, cursor, freshness, timeout, query = None))]
     fn listing(
         &self,
         bounds: Bounds<'_>,
         options: ScanOptions<'_>,
         cursor: &Object<'_>,
+        freshness: Freshness<'_>,
         timeout: &Object<'_>,
         query: Option<Selection<'_>>,
     ) -> PyResult<Call> {
         let cursor = optional("cursor", cursor, text)?;
-        self.timed(Kind::List(scan(&bounds, query, &options)?, cursor), timeout)
+        let (consistency, max_staleness, any_replica, after_write) = &freshness;
+        let read = ReadOptions {
+            consistency: arguments::consistency(consistency, max_staleness)?,
+            any_replica: flag("any_replica", any_replica)?,
+            at: None,
+            after_write: optional("after_write", after_write, text_or_bytes)?,
+        };
+        self.timed(Kind::List(scan(&bounds, query, &options)?, cursor, read), timeout)
     }
 
     fn delete_range(

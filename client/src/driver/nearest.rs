@@ -118,7 +118,7 @@ impl RetryLoop<'_> {
     ) -> (NodeId, ReadResult) {
         let started = Instant::now();
         let hedging = match operation {
-            Operation::BatchGet(_) => &self.driver.hedging[1],
+            Operation::BatchGet(_) | Operation::Scan(_) => &self.driver.hedging[1],
             _ => &self.driver.hedging[0],
         };
         // A hedge would be charged to the same limit.

@@ -56,10 +56,9 @@ impl RetryLoop<'_> {
                 }
                 (response.served.first(), 0)
             }
+            Answer::Scan(page) => (page.served.as_ref(), page.version),
             Answer::ImportArc(_) | Answer::Step(_) => return,
-            Answer::Scan(_) | Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => {
-                return;
-            }
+            Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => return,
         };
         if let Some(served) = served {
             self.driver.observe_served(served, version);

@@ -11,6 +11,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
+use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use super::model::{KeyLocation, Model};
 use crate::topology::{NodeId, ShardId};
@@ -87,6 +88,22 @@ impl Model {
         let found = query.map(|query| self.find_entries(&keyspace, &query, token.version));
         let found = found.transpose()?;
         Ok(ScanCursor { request, keyspace: keyspace.id, shards, found, token, done: false })
+    }
+
+    /// Serves the pipelined page of a list. It shows the newest state, which meets any consistency.
+    pub(super) fn first_page(
+        &mut self,
+        receiver: NodeId,
+        request: v1::ScanRequest,
+    ) -> Result<Answer, Fault> {
+        let mut cursor =
+            self.begin_scan(receiver, v1::ScanRequest { only_shard: None, ..request })?;
+        if cursor.shards.len() > 1 {
+            return Err(Fault::invalid("only_shard", "a page covers one shard"));
+        }
+        let mut page = self.next_page(&mut cursor);
+        page.served = page.steps.pop();
+        Ok(Answer::Scan(page))
     }
 
     /// Returns the next page at the scan's version.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_client::NodeId;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
 use coracle_client::topology::NodeState;
-use coracle_client::{Client, ErrorKind, Version};
+use coracle_client::{Client, Consistency, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
@@ -39,6 +39,19 @@ async fn ranges_prefixes_limits_and_directions() {
     assert_eq!(keys(kv.scan(..).prefix("k1").stream()).await, expected(10..20));
     assert_eq!(keys(kv.scan(..).limit(5).stream()).await, expected(0..5));
     assert_eq!(keys(kv.scan(..).reverse().limit(3).stream()).await, expected([29, 28, 27]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_list_of_one_shard_takes_the_options_of_a_get() {
+    for (shards, sent) in [(1, Some(Consistency::Any)), (4, None)] {
+        let cluster = start(3, shards);
+        let kv = cluster.client().await;
+        kv.put("k", "v").await.expect("a put");
+        let listed = kv.scan(..).consistency(Consistency::Any).list(5, None).await;
+        assert_eq!(listed.expect("a list").entries.len(), 1);
+        let request = cluster.take_requests().pop().expect("a request");
+        assert_eq!((request.method, request.consistency), ("scan", sent));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -92,7 +92,7 @@ fn contradictory_options_are_refused_at_submission() {
     refuses("a time of expiry exclude", until(1, Some(Duration::MAX)));
     let bound = Some(FieldValue::Bool(true));
     let query = Some(Box::new(Query { lt: bound.clone(), lte: bound, ..Query::default() }));
-    refuses("lt and lte", Kind::List(Scan { query, ..Scan::default() }, None));
+    refuses("lt and lte", Kind::List(Scan { query, ..Scan::default() }, None, Default::default()));
     refuses("needs a condition", Kind::Write(operation("k", Action::Check)));
     let delete = |mode, step_keys| DeleteRange { mode, step_keys, ..DeleteRange::default() };
     refuses("no steps", Kind::DeleteRange(delete(DeleteMode::Atomic, Some(1))));
