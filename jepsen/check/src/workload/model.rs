@@ -4,6 +4,7 @@
 mod draw;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +33,8 @@ const SCAN_PAUSES_MS: [u64; 4] = [0, 100, 500, 1_500];
 const SCAN_TIME_US: u64 = 3_000_000;
 /// Pages after which a scan is given up; far more than all keys need.
 const PAGES_MAX: usize = 200;
+/// The limit of a list, which no entity reaches.
+const ENTITY_KEYS_MAX: usize = 1_000;
 /// Drawn scans that must succeed at the end, because one that fails during faults proves nothing.
 const FINAL_SCANS: usize = 6;
 
@@ -107,6 +110,7 @@ impl Caller {
             0..=10 => self.write(self.draw(rng, |draw| draw.batch())).await,
             11 => self.delete_range(self.draw(rng, |draw| draw.bounds_to_delete())).await,
             // A failed read observes nothing, so it is not recorded.
+            12..=14 if rng.one_in(3) => drop(self.list_entity(rng).await),
             12..=14 => drop(self.get(rng).await),
             _ => match self.draw(rng, |draw| draw.query()) {
                 query if query.at.is_some() && rng.one_in(4) => drop(self.list(query, rng).await),
@@ -173,6 +177,26 @@ impl Caller {
         };
         let found = keys.into_iter().zip(entries.into_iter().map(|it| it.map(wire::entry)));
         self.record(began, CallEnd::Ok, ModelOp::Get { at, found: found.collect() });
+        Ok(())
+    }
+
+    /// Lists an entity with a get's options. A list has no version, so it is recorded as a get.
+    async fn list_entity(&self, rng: &mut SeededRng) -> Result<(), Error> {
+        let (began, keys) = (self.calls.now_us(), self.draw(rng, |draw| draw.keys_to_get(false)));
+        let entity = entity_of(&keys[0]);
+        let mark = self.memory.lock().marks.get(entity).cloned();
+        let scan = self.keyspace.scan(..).prefix(wire::key(entity));
+        let (at, scan) = match (mark, rng.below(6)) {
+            (Some((since, mark)), 0) => (ReadAt::Since(since), scan.after_write(&mark)),
+            (Some((since, _)), 1) => (ReadAt::Since(since), scan.consistency(Consistency::Session)),
+            (_, 2) => (ReadAt::Since(0), scan.consistency(Consistency::Any)),
+            (_, 3 | 4) => (ReadAt::Newest, scan.from_any_replica()),
+            _ => (ReadAt::Newest, scan),
+        };
+        let listed = scan.list(ENTITY_KEYS_MAX, None).await?.entries;
+        let listed: BTreeMap<_, _> = listed.into_iter().map(wire::key_value).collect();
+        let found = keys.into_iter().map(|key| (key.clone(), listed.get(&key).cloned())).collect();
+        self.record(began, CallEnd::Ok, ModelOp::Get { at, found });
         Ok(())
     }
 
