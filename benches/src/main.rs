@@ -296,6 +296,8 @@ mod tests {
         assert!(parses("bench versus --preset transfers,queue --docs docs --program a"));
         assert!(!parses("bench versus a --preset cpu") && !parses("bench versus a --docs docs"));
         assert!(!parses("bench versus --preset cpu --shards 3"));
+        assert!(parses("bench versus --preset machines --row gets,votes --quick"));
+        assert!(!parses("bench versus --preset machines --row gets --docs docs"));
         assert!(parses("bench backlog --tasks 1000000") && !parses("bench backlog --take 0"));
         assert!(parses("bench report --only overload --docs docs"));
         assert!(!parses("bench versus") && !parses("bench versus a --seconds 0"));

@@ -61,23 +61,28 @@ pub fn cpu_time(process: Option<u32>) -> Duration {
     Duration::from_secs_f64(ticks(&stat, OWN_TICKS) / TICKS_PER_SECOND)
 }
 
-/// Returns the CPU time of some processes and their children, also of those that have ended. Each
-/// must have one thread. It counts nanoseconds, because many children may each use under a tick.
-pub fn family_cpu_time(parents: &[u32]) -> Duration {
-    let time = |process: fs::DirEntry| {
+/// Returns some processes, followed by their children.
+pub fn family(parents: &[u32]) -> Vec<u32> {
+    let child = |process: fs::DirEntry| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(process.path().join("stat")).ok()?;
         let parent: u32 = fields(&stat).nth(PARENT)?.parse().ok()?;
-        if !parents.contains(&pid) && !parents.contains(&parent) {
-            return None;
-        }
-        let own = match run_nanos(&process.path()) {
-            Some(nanos) => Duration::from_nanos(nanos),
-            None => cpu_time(Some(pid)),
-        };
+        parents.contains(&parent).then_some(pid)
+    };
+    let children = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(child);
+    parents.iter().copied().chain(children).collect()
+}
+
+/// Returns the CPU time of some processes and their children, also of those that have ended. Each
+/// must have one thread. It counts nanoseconds, because many children may each use under a tick.
+pub fn family_cpu_time(parents: &[u32]) -> Duration {
+    let time = |pid: u32| {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let stat = fs::read_to_string(process.join("stat")).ok()?;
+        let own = run_nanos(&process).map_or_else(|| cpu_time(Some(pid)), Duration::from_nanos);
         Some(own + Duration::from_secs_f64(ticks(&stat, CHILDREN_TICKS) / TICKS_PER_SECOND))
     };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(time).sum()
+    family(parents).into_iter().filter_map(time).sum()
 }
 
 /// Returns a process's resident memory, excluding file mappings.

@@ -41,8 +41,10 @@ enum Part {
     Overload,
     /// Processor time and memory of five idle nodes
     Idle,
-    /// Gets, puts, transfers, votes, a queue and cold data, beside PostgreSQL
+    /// Gets, puts, transfers, votes, a queue, a chat and cold data, beside PostgreSQL
     Postgres,
+    /// Peak rates beside PostgreSQL, with the same CPU quota for every server; requires root
+    Machines,
 }
 
 /// Runs the report. Fails if a response was wrong.
@@ -50,8 +52,8 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let keys = args.keys.unwrap_or(if args.run.quick { MANY_KEYS / 10 } else { MANY_KEYS });
     let time = |usual, long| Duration::from_secs(if args.long { long } else { usual });
     let nodes = args.run.cluster(3, SHARDS)?;
-    if args.only == Some(Part::Overload) {
-        // A whole report only skips this part.
+    if matches!(args.only, Some(Part::Overload | Part::Machines)) {
+        // A whole report only skips these parts.
         overload::check_permission()?;
     }
     let runs = |part: Part| args.only.is_none_or(|only| only == part);
@@ -73,6 +75,12 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     }
     if runs(Part::Postgres) {
         versus::beside_postgres(&args.run, &mut results, progress).await?;
+    }
+    if runs(Part::Machines) {
+        match overload::check_permission() {
+            Ok(()) => versus::on_equal_machines(&args.run, &mut results, progress).await?,
+            Err(failure) => progress(&format!("skipping the equal machines: {failure}")),
+        }
     }
     Ok(())
 }

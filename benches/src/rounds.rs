@@ -28,8 +28,8 @@ pub const MANY_KEYS: u64 = 1_000_000;
 /// Rounds of a preset or a report, without `--quick`.
 pub const ROUNDS: usize = 3;
 
-/// Shards of a cluster that must be alike on any machine and release: the default of three nodes
-/// with fewer than eight cores.
+/// Shards of a cluster that must be alike on any machine and release, or whose load is about
+/// several shards. Each of three nodes then leads one.
 pub const SHARDS: u32 = 3;
 
 /// Connections for unary calls, to Coracle and to etcd.

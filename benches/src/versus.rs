@@ -6,9 +6,11 @@ mod callers;
 mod transfers;
 mod votes;
 mod chat;
+mod messages;
 mod queues;
 mod work;
 mod comparison;
+mod spike;
 mod presets;
 
 use std::path::PathBuf;
@@ -23,14 +25,15 @@ use crate::peer::postgres::Postgres;
 use crate::peer::redis::Redis;
 use crate::report;
 use crate::results::Results;
-use crate::rounds::{CALLERS, KEYS, ROUNDS, RoundsOptions, SHARDS};
+use crate::rounds::{CALLERS, KEYS, ROUNDS, RoundsOptions};
 use crate::workload::Mix;
 use chat::{Action, Chat};
 use comparison::{CLIENT, Column, Comparison, Layout, P50, P99, PER_ENTRY, RATE, SERVERS};
+use messages::Act;
 use presets::{Plan, Preset};
 pub use queues::BacklogOptions;
 use queues::{WORKERS, Workers};
-use variant::Variant;
+use variant::{MACHINE_CORES, Variant};
 use work::{ACCOUNTS, CALLERS_SCANNING, Calls, RECORDS, Work};
 
 /// Options of `versus`.
@@ -40,6 +43,10 @@ pub struct VersusOptions {
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,NAME")]
     #[arg(conflicts_with = "ProgramsOptions")]
     preset: Vec<Preset>,
+    /// Run only those rows of the presets whose names begin like this
+    #[arg(long, value_delimiter = ',', value_name = "A,B")]
+    #[arg(conflicts_with_all = ["ProgramsOptions", "docs"])]
+    row: Vec<String>,
     #[command(flatten)]
     compared: ProgramsOptions,
     #[command(flatten)]
@@ -56,16 +63,21 @@ struct ProgramsOptions {
     /// Loads to compare
     #[arg(long, value_enum, value_delimiter = ',', default_value = "puts", value_name = "A,B")]
     load: Vec<Load>,
-    /// Numbers of shards; 0 for each program's own default
+    /// Numbers of shards; 0 for each program's own default, which a spike starts with
     #[arg(long, value_delimiter = ',', default_value = "3", value_name = "N,M")]
+    #[arg(default_value_if("spike", "true", "0"))]
     shards: Vec<u32>,
+    /// Show each second of a load that rises tenfold, on equal machines; requires root
+    #[arg(long, conflicts_with = "etcd")]
+    spike: bool,
     /// Also run three nodes of etcd, under each load that it supports
     #[arg(long)]
     etcd: bool,
-    /// Callers, each with one call in flight [default: 256, short scans: 8, queues and chat: 32]
+    /// Callers, each with one call in flight [default: 256, spike: 100, queues and chat: 32,
+    /// short scans: 8]
     #[arg(long, alias = "clients", value_name = "N")]
     callers: Option<usize>,
-    /// Puts, gets or short scans per second; 0 for a closed loop
+    /// Puts, gets, short scans or votes per second; 0 for a closed loop, or a spike's usual start
     #[arg(long, default_value_t = 0, value_name = "R")]
     rate: u64,
     /// Send puts and gets as plain unary calls on 64 connections, instead of in pipelines
@@ -79,7 +91,7 @@ struct ProgramsOptions {
     #[arg(long, default_value_t = RECORDS, value_name = "N")]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     records: u64,
-    /// Measurement time per turn [default: 2, transfers and votes: 10]
+    /// Measurement time per turn [default: 2, transfers and votes: 10, spike: 30]
     #[arg(long, value_name = "S", value_parser = value_parser!(u64).range(1..))]
     seconds: Option<u64>,
     /// Warm-up time per turn
@@ -115,6 +127,12 @@ enum Load {
     Lists,
     /// Queries of that index for 20 documents on all shards
     Queries,
+    /// Posts of a team chat: a check, an append with an index, and a counter in another entity
+    Posts,
+    /// Reactions to its messages
+    Reactions,
+    /// Pages of 50 of its messages, with their reactions and authors
+    Pages,
     /// Pushes of single tasks to one queue
     Pushes,
     /// Workers that take and finish a backlog of 20,000 tasks, one at a time
@@ -130,7 +148,7 @@ pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     if opts.preset.is_empty() {
         return opts.compared.run(&opts.run, progress).await;
     }
-    publish(&opts.preset, &opts.run, &mut Results::default(), progress).await
+    publish(&opts.preset, &opts.row, &opts.run, &mut Results::default(), progress).await
 }
 
 /// Runs the part of a report that compares with etcd and Valkey, on `keys` keys. Long turns take
@@ -142,7 +160,7 @@ pub async fn beside_peers(
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    let (mut comparisons, layout) = presets::peers(&run.cluster(3, SHARDS)?, keys);
+    let (mut comparisons, layout) = presets::peers(&run.cluster(3, 0)?, keys);
     if is_long {
         for comparison in &mut comparisons {
             comparison.warmup *= 2;
@@ -158,19 +176,34 @@ pub async fn beside_postgres(
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    publish(&[Preset::Postgres, Preset::Cold], run, results, progress).await
+    publish(&[Preset::Postgres, Preset::Cold], &[], run, results, progress).await
 }
 
-/// Runs presets, and publishes the table of each when it ends.
+/// Runs the part of a report that compares with PostgreSQL on equal machines.
+pub async fn on_equal_machines(
+    run: &RoundsOptions,
+    results: &mut Results,
+    progress: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    publish(&[Preset::Machines], &[], run, results, progress).await
+}
+
+/// Runs presets, and publishes the table of each when it ends. Without `rows`, all rows run.
 async fn publish(
     presets: &[Preset],
+    rows: &[String],
     run: &RoundsOptions,
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
     let nodes = run.cluster(3, 0)?;
     for &preset in presets {
-        publish_plan(preset, preset.plan(&nodes), run, results, progress).await?;
+        let (mut comparisons, layout) = preset.plan(&nodes, run.quick);
+        comparisons.retain(|it| rows.is_empty() || rows.iter().any(|row| it.name.starts_with(row)));
+        if comparisons.is_empty() {
+            return Err(Failure::new(format!("{} has none of the rows {rows:?}", name(preset))));
+        }
+        publish_plan(preset, (comparisons, layout), run, results, progress).await?;
     }
     Ok(())
 }
@@ -190,6 +223,9 @@ async fn publish_plan(
     results.check_responses()?;
     let versions = match preset {
         Preset::Postgres | Preset::Cold => format!("\nBeside {}.", Postgres::version()),
+        Preset::Machines => {
+            format!("\nBeside {}. Each server has {MACHINE_CORES} cores.", Postgres::version())
+        }
         Preset::Peers => format!("\nBeside {}, and Valkey {}.", Etcd::version(), Redis::number()),
         _ => String::new(),
     };
@@ -201,6 +237,15 @@ impl ProgramsOptions {
     /// Compares the programs. After a failure, it still prints the turns that have finished.
     async fn run(&self, run: &RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
         let (comparisons, mut results) = (self.comparisons(run)?, Results::default());
+        if self.spike {
+            for comparison in &comparisons {
+                for variant in &comparison.variants {
+                    spike::run(comparison, variant, &mut results, progress).await?;
+                }
+            }
+            println!("\n{}\n{}", report::origin(), results.failures_text());
+            return results.check_responses();
+        }
         let mut outcome = Ok(());
         for comparison in &comparisons {
             outcome = comparison.run(run.rounds(1, 7), &mut results, progress).await;
@@ -238,7 +283,8 @@ impl ProgramsOptions {
                 let title = format!("{}, {count} shards", name(load));
                 let mut comparison = Comparison::new(title, work, variants);
                 comparison.warmup = Duration::from_secs(self.warmup);
-                comparison.window = self.seconds.map_or(comparison.window, Duration::from_secs);
+                let window = if self.spike { spike::WINDOW } else { comparison.window };
+                comparison.window = self.seconds.map_or(window, Duration::from_secs);
                 comparisons.push(comparison);
             }
         }
@@ -246,10 +292,11 @@ impl ProgramsOptions {
     }
 
     fn work(&self, load: Load) -> Work {
-        let (callers, rate) = (self.callers.unwrap_or(CALLERS), self.rate);
-        let (keys, is_unary) = (self.keys, self.unary);
+        let callers = self.callers.unwrap_or(if self.spike { spike::CALLERS } else { CALLERS });
+        let (rate, keys, is_unary) = (self.rate, self.keys, self.unary);
         let calls = |reads| Calls { callers, rate, is_unary, keys, ..Calls::reads(reads) };
         let chat = |action| Chat { action, keys, callers: self.callers.unwrap_or(chat::CALLERS) };
+        let messages = |act| Work::Messages { act, callers: self.callers.unwrap_or(chat::CALLERS) };
         let count = self.callers.unwrap_or(WORKERS);
         match load {
             Load::Puts => Work::Calls(calls(0)),
@@ -262,12 +309,15 @@ impl ProgramsOptions {
                 ..calls(0)
             }),
             Load::Transfers => Work::Transfers { accounts: ACCOUNTS, callers },
-            Load::Votes => Work::Votes { polls: votes::POLLS, callers },
+            Load::Votes => Work::Votes { polls: votes::POLLS, callers, rate },
             Load::ChatPuts => Work::Chat(chat(Action::Put)),
             Load::IndexedPuts => Work::Chat(chat(Action::IndexedPut)),
             Load::Appends => Work::Chat(chat(Action::Append)),
             Load::Lists => Work::Chat(chat(Action::List)),
             Load::Queries => Work::Chat(chat(Action::Query)),
+            Load::Posts => messages(Act::Post),
+            Load::Reactions => messages(Act::React),
+            Load::Pages => messages(Act::Page),
             Load::Pushes => Work::Pushes(count),
             Load::Tasks => Work::Tasks(Workers { count, take_max: 1 }),
             Load::Import => Work::Import(self.records),
@@ -323,5 +373,7 @@ mod tests {
         assert_eq!(found[2..], [("import, 3 shards", 2), ("import, 16 shards", 2)]);
         assert_eq!(all[1].variants[1].nodes.shards, 16);
         assert!(plan("versus /no/such/program").is_err());
+        let is_default = |line: &str| plan(line).unwrap()[0].variants[0].is_default();
+        assert!(is_default("versus /bin/sh --spike") && !is_default("versus /bin/sh"));
     }
 }

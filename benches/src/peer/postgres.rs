@@ -192,9 +192,14 @@ impl Postgres {
         self.slow_io.as_ref()
     }
 
+    /// Returns the first process of each server, which starts all its others.
+    pub fn pids(&self) -> Vec<u32> {
+        self.servers.iter().filter_map(Process::id).collect()
+    }
+
     /// Returns the total CPU time of all processes of the three servers.
     pub fn cpu_time(&self) -> Duration {
-        family_cpu_time(&Vec::from_iter(self.servers.iter().filter_map(Process::id)))
+        family_cpu_time(&self.pids())
     }
 
     /// Fails unless both standbys still take part in the quorum. One would cost less.

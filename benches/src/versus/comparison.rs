@@ -22,6 +22,7 @@ pub(super) const CLIENT: &str = "client's µs";
 pub(super) const P50: &str = "p50, ms";
 pub(super) const P99: &str = "p99, ms";
 pub(super) const PER_ENTRY: &str = "puts per entry";
+pub(super) const SHARDS_AT_END: &str = "shards";
 
 /// Variants under one load. Ratios are relative to the first. Each turn has a new cluster, so that
 /// none pays for another's heartbeats or compactions.
@@ -33,6 +34,8 @@ pub(super) struct Comparison {
     pub(super) variants: Vec<Variant>,
     /// Time before each measurement.
     pub(super) warmup: Duration,
+    /// That time for Coracle without a number of shards, if it needs longer to split.
+    pub(super) split_time: Duration,
     /// Measurement time of a variant in a round.
     pub(super) window: Duration,
 }
@@ -79,7 +82,7 @@ impl Comparison {
         let seconds =
             if matches!(work, Work::Transfers { .. } | Work::Votes { .. }) { 10 } else { 2 };
         let (warmup, window) = (Duration::from_secs(1), Duration::from_secs(seconds));
-        Comparison { name: name.into(), work, variants, warmup, window }
+        Comparison { name: name.into(), work, variants, warmup, split_time: Duration::ZERO, window }
     }
 
     /// Runs the rounds, and records the figures of each variant.
@@ -96,7 +99,7 @@ impl Comparison {
         for (_, variant) in turns(&self.variants, announced(rounds, progress)) {
             let failed = || Failure::of::<Failure>(self.cell(&variant.name));
             let target = Target::start(&site, variant, work).await.map_err(failed())?;
-            let (done, more) = self.turn(&site, &target).await.map_err(failed())?;
+            let (done, more) = self.turn(&site, variant, &target).await.map_err(failed())?;
             target.stop().await.map_err(failed())?;
             progress(&self.record(variant, &done, more, results));
         }
@@ -109,7 +112,7 @@ impl Comparison {
             return Ok(self.work);
         };
         let target = Target::start(site, &self.variants[0], self.work).await?;
-        let (peak, _) = self.turn(site, &target).await?;
+        let (peak, _) = self.turn(site, &self.variants[0], &target).await?;
         target.stop().await?;
         let rate = (peak.answered as f64 / peak.took.as_secs_f64() / 2.0).max(1.0) as u64;
         Ok(Work::Calls(Calls { rate, ..calls }))
@@ -119,11 +122,14 @@ impl Comparison {
     async fn turn(
         &self,
         site: &Site<'_>,
+        variant: &Variant,
         target: &Target,
     ) -> Result<(Done, Vec<(&'static str, f64)>), Failure> {
-        if !self.warmup.is_zero() && !self.work.runs_once() {
+        let warmup =
+            if variant.is_default() { self.warmup.max(self.split_time) } else { self.warmup };
+        if !warmup.is_zero() && !self.work.runs_once() {
             // A run of its own, so that the CPU time covers only the counted operations.
-            target.run(site, self.warmup, &mut Done::default()).await?;
+            target.run(site, warmup, &mut Done::default()).await?;
         }
         let (before, mut done) = (entries(target).await, Done::default());
         target.run(site, self.window, &mut done).await?;
@@ -131,6 +137,9 @@ impl Comparison {
         let mut more = Vec::new();
         if let Some(proposed) = proposed.filter(|_| done.puts.ok > 0) {
             more.push((PER_ENTRY, done.puts.ok as f64 / proposed));
+        }
+        if variant.is_default() {
+            more.extend(target.running.shards().await.map(|count| (SHARDS_AT_END, count as f64)));
         }
         Ok((done, more))
     }
@@ -173,6 +182,9 @@ impl Comparison {
             ratio.filter(|_| variant != first)
         };
         let shown = match column {
+            Column::Median(SHARDS_AT_END) => {
+                results.rate(&cell(variant, SHARDS_AT_END)).map(|count| count.to_string())
+            }
             Column::Median(figure) => results.rate(&cell(variant, figure)).map(report::rate),
             Column::Ratio(figure) => ratio(figure).map(|ratio| ratio.format(report::rate)),
             Column::RatioOfMedians => results
@@ -223,17 +235,16 @@ fn stacked(comparisons: &[Comparison], columns: &[Column], results: &Results) ->
     page::table(&heading, labels, &rows)
 }
 
-/// Renders [`Layout::SideBySide`]. The first variant has no ratio to itself.
+/// Renders [`Layout::SideBySide`]. It omits empty columns, such as the first variant's ratio.
 fn side_by_side(comparisons: &[Comparison], columns: &[Column], results: &Results) -> String {
     let mut heading = vec!["load".to_owned()];
     let mut rows: Vec<Vec<String>> = comparisons.iter().map(|it| vec![it.name.clone()]).collect();
     for &column in columns {
-        let is_ratio = !matches!(column, Column::Median(_));
-        for Variant { name, .. } in comparisons[0].variants.iter().skip(usize::from(is_ratio)) {
-            let title = column.title();
-            heading.push(if is_ratio { title.to_owned() } else { format!("{name} {title}") });
-            for (row, comparison) in rows.iter_mut().zip(comparisons) {
-                row.push(comparison.show(name, column, results));
+        for Variant { name, .. } in &comparisons[0].variants {
+            let cells = Vec::from_iter(comparisons.iter().map(|it| it.show(name, column, results)));
+            if cells.iter().any(|cell| cell != NONE) {
+                heading.push(format!("{name} {}", column.title()));
+                rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
             }
         }
     }

@@ -7,7 +7,8 @@ use clap::ValueEnum;
 use super::chat::{self, Action, Chat};
 use super::comparison::Column::{Median, RatioOfMedians};
 use super::comparison::Layout::{self, SideBySide, Stacked};
-use super::comparison::{Comparison, P50, P99, PER_ENTRY, RATE, SERVERS};
+use super::comparison::{Comparison, P50, P99, PER_ENTRY, RATE, SERVERS, SHARDS_AT_END};
+use super::messages::Act;
 use super::queues::{WORKERS, Workers};
 use super::variant::{CORACLE, Variant};
 use super::votes::POLLS;
@@ -25,6 +26,16 @@ const CALLERS_SQL: usize = 100;
 /// Operations in flight of a bulk load: eight batches.
 const CALLERS_WIDE: usize = 8 * BATCH;
 
+/// Shards beside the default on equal machines, as in a cluster with much data.
+const MANY_SHARDS: u32 = 24;
+
+/// Warm-up and measurement time on equal machines, where PostgreSQL needs seconds to prepare the
+/// statements of all its connections.
+const MACHINES_TIME: Duration = Duration::from_secs(3);
+
+/// Time from the start of gets or puts on equal machines to their measurement.
+const SPLIT_TIME: Duration = Duration::from_secs(30);
+
 /// A published comparison.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Preset {
@@ -36,8 +47,10 @@ pub(super) enum Preset {
     Transfers,
     /// Gets, puts, YCSB and scans on a million keys, beside etcd and Valkey
     Peers,
-    /// Gets, puts, transfers, votes and a queue, beside PostgreSQL
+    /// Gets, puts, transfers, votes, a queue and a chat, beside PostgreSQL
     Postgres,
+    /// Peak rates beside PostgreSQL, with the same CPU quota for every server; requires root
+    Machines,
     /// Data beyond the memory on disks with slow reads, beside PostgreSQL
     Cold,
     /// The example application's votes, in skewed polls and in one poll
@@ -56,15 +69,16 @@ pub(super) enum Preset {
 pub(super) type Plan = (Vec<Comparison>, Layout);
 
 impl Preset {
-    /// Plans the comparisons for the program and the disk of `nodes`.
-    pub(super) fn plan(self, nodes: &ClusterOptions) -> Plan {
-        let nodes = &ClusterOptions { shards: SHARDS, ..nodes.clone() };
+    /// Plans the comparisons for the program and the disk of `nodes`, which have no number of
+    /// shards. Only the comparisons with other systems leave it at that.
+    pub(super) fn plan(self, nodes: &ClusterOptions, is_quick: bool) -> Plan {
         match self {
             Preset::Cpu => cpu(nodes),
             Preset::Shapes => shapes(nodes),
             Preset::Transfers => transfers(nodes),
             Preset::Peers => peers(nodes, MANY_KEYS),
             Preset::Postgres => postgres(nodes),
+            Preset::Machines => machines(nodes, is_quick),
             Preset::Cold => cold(nodes),
             Preset::Poll => poll(nodes),
             Preset::Indexes => indexes(nodes),
@@ -100,7 +114,8 @@ fn shapes(nodes: &ClusterOptions) -> Plan {
             [("4 KiB", 4 << 10, CALLERS), ("64 KiB", 64 << 10, 64), ("1 MiB", 1 << 20, 64)]
         {
             let work = Work::Calls(Calls { value_bytes, callers, ..Calls::reads(reads) });
-            comparisons.push(Comparison::new(name, work, vec![Variant::new(size, nodes.clone())]));
+            let variant = Variant { name: size.to_owned(), ..shards(nodes, SHARDS) };
+            comparisons.push(Comparison::new(name, work, vec![variant]));
         }
     }
     (comparisons, Stacked(vec![Median(RATE)]))
@@ -162,16 +177,44 @@ fn postgres(nodes: &ClusterOptions) -> Plan {
         }
     }
     let transfers = |callers| Work::Transfers { accounts: ACCOUNTS, callers };
+    let messages = |act| Work::Messages { act, callers: chat::CALLERS };
     for (name, work, clients) in [
         ("lone transfers", transfers(1), 1),
         ("transfers", transfers(CALLERS_SQL), CALLERS_SQL),
-        ("votes", Work::Votes { polls: POLLS, callers: CALLERS_SQL }, CALLERS_SQL),
+        ("votes", Work::Votes { polls: POLLS, callers: CALLERS_SQL, rate: 0 }, CALLERS_SQL),
         ("pushes", Work::Pushes(WORKERS), WORKERS),
         ("tasks", Work::Tasks(Workers { count: WORKERS, take_max: 1 }), WORKERS),
+        ("posts", messages(Act::Post), chat::CALLERS),
+        ("reactions", messages(Act::React), chat::CALLERS),
+        ("pages", messages(Act::Page), chat::CALLERS),
     ] {
         comparisons.push(beside_postgres(name, work, nodes, clients));
     }
     (comparisons, SideBySide(vec![Median(RATE), RatioOfMedians, Median(P99), Median(SERVERS)]))
+}
+
+/// Plans those loads of [`postgres`] that measure a peak. In a quick run, only the cluster that can
+/// split waits for [`SPLIT_TIME`].
+fn machines(nodes: &ClusterOptions, is_quick: bool) -> Plan {
+    let (mut comparisons, _) = postgres(nodes);
+    comparisons.retain(|it| match it.work {
+        Work::Calls(Calls { callers, rate, .. }) => callers > 1 && rate == 0,
+        Work::Transfers { callers, .. } => callers > 1,
+        _ => true,
+    });
+    for comparison in &mut comparisons {
+        let postgres = comparison.variants[0].clone();
+        let clients = postgres.clients;
+        let variants =
+            [postgres, Variant::new("default", nodes.clone()), shards(nodes, MANY_SHARDS)];
+        comparison.variants = variants.map(|it| Variant { clients, has_quota: true, ..it }).into();
+        (comparison.warmup, comparison.window) = (MACHINES_TIME, MACHINES_TIME);
+        if matches!(comparison.name.as_str(), "gets" | "puts") {
+            comparison.split_time = SPLIT_TIME;
+            comparison.warmup = if is_quick { MACHINES_TIME } else { SPLIT_TIME };
+        }
+    }
+    (comparisons, SideBySide(vec![Median(RATE), RatioOfMedians, Median(SHARDS_AT_END)]))
 }
 
 fn cold(nodes: &ClusterOptions) -> Plan {
@@ -202,7 +245,7 @@ fn poll(nodes: &ClusterOptions) -> Plan {
     let loads = [("skewed", POLLS, CALLERS), ("one poll", 1, CALLERS), ("lone", 1, 1)];
     let comparisons = loads.map(|(name, polls, callers)| {
         let variants = vec![shards(nodes, 6), shards(nodes, 16)];
-        Comparison::new(name, Work::Votes { polls, callers }, variants)
+        Comparison::new(name, Work::Votes { polls, callers, rate: 0 }, variants)
     });
     (comparisons.into(), SideBySide([RATE, P99].map(Median).into()))
 }
@@ -259,10 +302,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_the_comparisons_with_other_systems_have_the_default_shards() {
+        for &preset in Preset::value_variants() {
+            let expected = matches!(preset, Preset::Peers | Preset::Postgres | Preset::Machines);
+            for comparison in preset.plan(&ClusterOptions::default(), false).0 {
+                let found = comparison.variants.iter().any(Variant::is_default);
+                assert_eq!(found, expected, "{comparison:?}");
+            }
+        }
+    }
+
+    #[test]
     fn no_two_rows_of_a_preset_share_their_figures() {
         for preset in Preset::value_variants() {
             let (comparisons, mut rows) =
-                (preset.plan(&ClusterOptions::default()).0, BTreeSet::new());
+                (preset.plan(&ClusterOptions::default(), false).0, BTreeSet::new());
             for comparison in &comparisons {
                 for variant in &comparison.variants {
                     assert!(rows.insert((&comparison.name, &variant.name)), "{comparison:?}");

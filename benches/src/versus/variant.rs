@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use coracle_client::Client;
+use coracle_jepsen_cluster::quota::Quota;
 use coracle_jepsen_cluster::slow_io::SlowIo;
 use futures_util::future::join_all;
 
 use crate::backup::commands::Site;
 use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
+use crate::metrics::family;
 use crate::peer::etcd::Etcd;
 use crate::peer::etcd_api::Kv;
 use crate::peer::postgres::Postgres;
@@ -24,11 +26,14 @@ pub(super) const VALKEY: &str = "Valkey";
 /// Clients of a variant, by default. Votes, transfers and queues use them all.
 pub(super) const CLIENTS: usize = 3;
 
-/// Why a load with votes or tasks fails on etcd.
+/// Why a load with votes, messages or tasks fails on etcd.
 pub(super) const NOT_ON_ETCD: &str = "etcd cannot run this load";
 
 /// The memory of a node with cold data.
 const COLD_BUDGET: &str = "storage.memory_budget=64MiB";
+
+/// Cores of each server on equal machines. Three servers leave the load enough of two cores.
+pub(super) const MACHINE_CORES: f64 = 0.3;
 
 /// One side of a comparison.
 #[derive(Clone, Debug)]
@@ -42,6 +47,8 @@ pub(super) struct Variant {
     pub(super) clients: usize,
     /// For cold data, the time that a read from disk takes. The servers then have little memory.
     pub(super) read_delay: Option<Duration>,
+    /// Whether each server may use only [`MACHINE_CORES`] after the preload, as on equal machines.
+    pub(super) has_quota: bool,
 }
 
 /// The system that a variant runs.
@@ -85,7 +92,13 @@ impl Variant {
             store: Store::Coracle,
             clients: CLIENTS,
             read_delay: None,
+            has_quota: false,
         }
+    }
+
+    /// Returns whether this is Coracle without a number of shards, which then follow the load.
+    pub(super) fn is_default(&self) -> bool {
+        self.store == Store::Coracle && self.nodes.shards == 0
     }
 
     /// Returns etcd, on the disk of `nodes`.
@@ -138,6 +151,23 @@ impl Running {
             Servers::Coracle(cluster, _) => Ok(cluster.as_ref()),
             _ => Err(Failure::new("only Coracle can run this load")),
         }
+    }
+
+    /// Counts the shards; `None` for another system, or if no node answers.
+    pub(super) async fn shards(&self) -> Option<usize> {
+        let map = self.cluster().ok()?.client().admin().map().await.ok()?;
+        // Shard 0 is the meta group.
+        Some(map.shards.iter().filter(|shard| shard.id.0 != 0).count())
+    }
+
+    /// Limits each server, together with its children, to [`MACHINE_CORES`].
+    pub(super) fn limit(&self) -> Result<Vec<Quota>, Failure> {
+        let servers = match &self.servers {
+            Servers::Postgres(postgres, _) => postgres.pids(),
+            _ => self.cluster()?.pids(),
+        };
+        let quotas = servers.iter().map(|&pid| Quota::together(&family(&[pid]), MACHINE_CORES));
+        quotas.collect::<Result<_, String>>().map_err(Failure::of("limit the servers' CPU time"))
     }
 
     /// Returns the load's clients; none for another system.

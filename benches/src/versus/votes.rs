@@ -74,11 +74,12 @@ impl Votes {
         Ok(Arc::new(Votes::new(polls)))
     }
 
-    /// Casts votes with [`callers::run`].
+    /// Casts votes with [`callers::run_at`].
     pub(super) async fn run(
         self: &Arc<Self>,
         links: &[Link],
         callers: usize,
+        rate: u64,
         window: Duration,
         tally: &mut Tally,
     ) -> Result<u64, Failure> {
@@ -86,7 +87,7 @@ impl Votes {
             let votes = self.clone();
             move || votes.clone().cast(link.clone()).boxed()
         });
-        callers::run(each.collect(), window, tally).await
+        callers::run_at(rate, each.collect(), window, tally).await
     }
 
     async fn cast(self: Arc<Self>, link: Link) -> Result<(), String> {

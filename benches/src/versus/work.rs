@@ -5,10 +5,12 @@ use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_jepsen_cluster::quota::Quota;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::chat::Chat;
+use super::messages::{self, Act};
 use super::queues::{self, CHANGES, TASKS, Workers};
 use super::transfers;
 use super::variant::{Running, Servers, Variant};
@@ -57,8 +59,11 @@ pub(super) enum Work {
     Scans(Calls),
     /// Transactions that read two accounts and write both.
     Transfers { accounts: usize, callers: usize },
-    /// Votes of the example application, in polls of Zipfian popularity.
-    Votes { polls: u64, callers: usize },
+    /// Votes of the example application, in polls of Zipfian popularity. A `rate` of 0 is a closed
+    /// loop.
+    Votes { polls: u64, callers: usize, rate: u64 },
+    /// Posts, reactions or pages of a team chat.
+    Messages { act: Act, callers: usize },
     /// Calls of a chat, some of which use an index.
     Chat(Chat),
     /// Pushes of single tasks to one queue, by so many callers.
@@ -89,7 +94,8 @@ pub(super) struct Calls {
     pub(super) is_unary: bool,
     /// Whether Coracle's callers use all clients of the variant, instead of one.
     pub(super) is_separate: bool,
-    /// Whether another system gets as many operations in flight, but in batches.
+    /// Whether as many operations are in flight, but in batches. Coracle's puts are pipelined
+    /// instead, because their batch would be a transaction.
     pub(super) is_bulk: bool,
     /// Whether Coracle's keys are overwritten once, because keys written in order are unusually
     /// cheap to read. The load then waits for the compactions.
@@ -100,8 +106,10 @@ pub(super) struct Calls {
 
 /// A variant's servers, ready for a load.
 pub(super) struct Target {
+    // Declared first, because only a cgroup without processes can be removed.
+    quotas: Vec<Quota>,
     pub(super) running: Running,
-    work: Work,
+    pub(super) work: Work,
     /// The callers of [`Work::Calls`].
     system: System,
     /// The state of [`Work::Votes`].
@@ -149,8 +157,28 @@ impl Calls {
         Workload::new(self.mix, self.distribution, keys, self.value_bytes, 1)
     }
 
+    fn bind(self, servers: &Servers, checker: Arc<AnswerChecker>) -> System {
+        match servers {
+            Servers::Coracle(_, clients) => {
+                let used = if self.is_separate { &clients[..] } else { &clients[..1] };
+                System::from_clients(used, KEYSPACE, checker)
+            }
+            Servers::Etcd(_, all) => {
+                System::new("etcd", all.iter().cloned().map(Binding::Etcd).collect(), checker)
+            }
+            Servers::Postgres(_, all) => {
+                let bindings = all.iter().cloned().map(Binding::Postgres).collect();
+                System::new("PostgreSQL", bindings, checker)
+            }
+            Servers::Valkey(valkey) => {
+                System::new("Valkey", vec![Binding::Redis(valkey.connection())], checker)
+            }
+        }
+    }
+
     fn options(self, system: &System, window: Duration) -> LoadOptions {
-        let batch = if self.is_bulk && system.bindings[0].needs_batches() { BATCH } else { 1 };
+        let takes_batches = self.mix == Mix::reads(100) || system.bindings[0].needs_batches();
+        let batch = if self.is_bulk && takes_batches { BATCH } else { 1 };
         let (callers, rate, warmup) = (self.callers / batch, self.rate, Duration::ZERO);
         LoadOptions { callers, rate, warmup, window, batch }
     }
@@ -194,22 +222,7 @@ impl Target {
         };
         let workload = calls.workload()?;
         let checker = Arc::new(AnswerChecker::new(workload.keys));
-        let mut system = match &running.servers {
-            Servers::Coracle(_, clients) => {
-                let used = if calls.is_separate { &clients[..] } else { &clients[..1] };
-                System::from_clients(used, KEYSPACE, checker)
-            }
-            Servers::Etcd(_, all) => {
-                System::new("etcd", all.iter().cloned().map(Binding::Etcd).collect(), checker)
-            }
-            Servers::Postgres(_, all) => {
-                let bindings = all.iter().cloned().map(Binding::Postgres).collect();
-                System::new("PostgreSQL", bindings, checker)
-            }
-            Servers::Valkey(valkey) => {
-                System::new("Valkey", vec![Binding::Redis(valkey.connection())], checker)
-            }
-        };
+        let mut system = calls.bind(&running.servers, checker);
         let links = running.links();
         let (mut votes, mut idle, finished) = (None, JoinSet::new(), Arc::default());
         match work {
@@ -228,6 +241,7 @@ impl Target {
             }
             Work::Transfers { accounts, .. } => transfers::open(&links[0], accounts).await?,
             Work::Votes { polls, .. } => votes = Some(Votes::open(&links[0], polls).await?),
+            Work::Messages { .. } => messages::open(&links).await?,
             Work::Chat(chat) => {
                 let cluster = running.cluster()?;
                 chat.open(cluster.client()).await.map_err(Failure::of("write the documents"))?;
@@ -254,7 +268,8 @@ impl Target {
             system = System::from_unary(&cluster.addresses(), CONNECTIONS, system.checker.clone())?;
         }
         running.end_preload(variant.read_delay).await?;
-        Ok(Target { running, work, system, votes, idle, finished })
+        let quotas = if variant.has_quota { running.limit()? } else { Vec::new() };
+        Ok(Target { quotas, running, work, system, votes, idle, finished })
     }
 
     /// Runs the load for `window`, and adds its operations and costs to `done`. Fails if no
@@ -288,9 +303,12 @@ impl Target {
             Work::Transfers { accounts, callers } => {
                 (transfers::run(links, accounts, callers, window, &mut all).await?, window)
             }
-            Work::Votes { callers, .. } => {
+            Work::Votes { callers, rate, .. } => {
                 let votes = self.votes.as_ref().expect("`start` has opened the polls");
-                (votes.run(links, callers, window, &mut all).await?, window)
+                (votes.run(links, callers, rate, window, &mut all).await?, window)
+            }
+            Work::Messages { act, callers } => {
+                (act.run(links, callers, window, &mut all).await?, window)
             }
             Work::Chat(chat) => (chat.run(clients, window, &mut all).await?, window),
             Work::Pushes(count) => (queues::push(links, count, window, &mut all).await?, window),
@@ -327,6 +345,7 @@ impl Target {
 
     /// Checks what the load has left, and stops the servers.
     pub(super) async fn stop(mut self) -> Result<(), Failure> {
+        self.quotas.clear();
         let links = self.running.links();
         if let Work::Transfers { .. } = self.work {
             transfers::check_sum(&links[0]).await?;
@@ -415,6 +434,7 @@ mod tests {
         let link = &links[0];
         transfers::open(link, 10).await.unwrap();
         let votes = target.votes.insert(Votes::open(link, 2).await.unwrap()).clone();
+        messages::open(&links).await.unwrap();
         queues::fill(link, 50).await.unwrap();
         assert!(queues::check_empty(link).await.is_err());
         Workers { count: 4, take_max: 2 }.drain(&links, 50, &mut done.all).await.unwrap();
@@ -422,7 +442,11 @@ mod tests {
         for work in [
             Work::Calls(Calls { mix: Mix([40, 30, 0, 0, 0, 30]), ..calls }),
             Work::Calls(Calls { mix: Mix::reads(50), is_bulk: true, callers: 2 * BATCH, ..calls }),
-            Work::Votes { polls: 2, callers: 4 },
+            Work::Votes { polls: 2, callers: 4, rate: 0 },
+            Work::Votes { polls: 2, callers: 4, rate: 100 },
+            Work::Messages { act: Act::Page, callers: 4 },
+            Work::Messages { act: Act::Post, callers: 4 },
+            Work::Messages { act: Act::React, callers: 4 },
             Work::Pushes(4),
             Work::Transfers { accounts: 10, callers: 4 },
         ] {

@@ -75,7 +75,11 @@ impl Group {
             write(&group.path.join(file), limit)?;
         }
         for pid in pids {
-            write(&group.path.join("cgroup.procs"), &pid.to_string())?;
+            let moved = write(&group.path.join("cgroup.procs"), &pid.to_string());
+            // The short-lived child of a server may have exited.
+            if Path::new(&format!("/proc/{pid}")).exists() {
+                moved?;
+            }
         }
         Ok(group)
     }
