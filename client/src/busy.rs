@@ -2,6 +2,8 @@
 //!
 //! The choice affects only speed. All clients make it alike (`queue-is-home` in `proto/README.md`),
 //! so that the batches which want an entity meet at one leader.
+//!
+//! The server cannot choose, because the home must not change within a request id.
 
 use std::collections::VecDeque;
 

@@ -2,6 +2,9 @@
 //!
 //! A mark returns from browsers, so it is untrusted. It holds no version, which a node would take
 //! for the time at which keys expire, and it never enters a client's session.
+//!
+//! It is not signed, because a forged one permits only a stale read. A signature would need a
+//! shared key, and would not stop the replay of an old mark.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

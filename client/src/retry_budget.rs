@@ -1,6 +1,9 @@
 //! Implements the retry budget: a token bucket, shared by a client's calls to one ring, that
 //! limits retries to a fraction of the traffic under overload. `retry` decides which retries cost a
 //! token.
+//!
+//! An empty budget ends only the calls of a shard. Scans, watches, administration and fetches of
+//! the map wait instead, because ending them would lose work or lock the operator out.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

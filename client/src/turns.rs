@@ -9,6 +9,8 @@
 //!
 //! Turns only save requests that would fail. Conditions keep transactions and locks correct, so a
 //! caller may go on without its turn, and rivals in other processes need none.
+//!
+//! Transactions yield at their commit, since a read does not show whether its key will be written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //! Every cluster is at least at the [`FLOOR`], whatever its map says. A starting node marks its
 //! directory with the floor, which keeps out the programs that do not know it. So only newer
 //! versions have gates. Each release raises the floor, and deletes its predecessor's gates.
+//!
+//! Reaching the floor needs no finalizing, for which every member must answer: a cluster must
+//! serve, or be recovered, while some are missing.
 
 use crate::reason::{Fault, Reason};
 use crate::{limits, v1};

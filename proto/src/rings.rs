@@ -1,5 +1,8 @@
 //! Looks up the rings of a shard map in its wire form, and hides them from callers that do not know
 //! rings. [`Ring`](crate::shard_map::Ring) serves a validated map.
+//!
+//! With several rings, a new keyspace must name its own, since a forgotten one would put data
+//! abroad.
 
 use std::collections::BTreeSet;
 

@@ -7,6 +7,8 @@
 //!
 //! Processes that resume from one memory snapshot share their client ids, and may not notice. So a
 //! client leaves a random gap before each sequence number, and no two of them send the same id.
+//!
+//! A new client id for each write would instead fill the shards' tables of watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -20,6 +20,9 @@
 //!    begin a new session.
 //! 6. **Unknown values.** Let the nodes route a keyspace with an unknown entity rule, do not read
 //!    from a replica with an unknown role, and use the rest of the map.
+//!
+//! The map is stored as one value, since even 4,096 shards take less than half of the largest one,
+//! and changes are rare.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

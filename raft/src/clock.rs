@@ -2,6 +2,9 @@
 //!
 //! A version has 48 bits of milliseconds and a 16-bit counter. The node supplies the clock and
 //! reports when it is skewed against its peers.
+//!
+//! Only entries carry a version ceiling. If heartbeats did, votes would have to carry it too, and a
+//! restarted voter would have forgotten it.
 
 use std::sync::Arc;
 

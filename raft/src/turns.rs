@@ -8,6 +8,8 @@
 //!   free, or the end of its lock is already on the way into the log. Its prepare uses the
 //!   reservation up. A reservation that is not asked for again expires, as its node may have died.
 //! - A prepare without a reservation is refused while either of those waits.
+//!
+//! Waiting here costs no entry, uses up no lock's deadline, and delays no reader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -10,6 +10,10 @@
 //! CTR reveals data if one offset of a file is encrypted twice with different bytes. Both of its
 //! users refuse such a write: `fs` for our own files, and `state::encrypted_env` for RocksDB's. The
 //! log overwrites torn tails and repeats indexes, so it has a cipher that tolerates this.
+//!
+//! RocksDB's files have no room for authentication tags. A conversion in place might never finish,
+//! and keys for single keyspaces are impossible, because shards mix keyspaces. Leaving encryption
+//! to the volume would need root, and would leave copies of the files readable.
 
 mod keys;
 mod envelope;

@@ -3,6 +3,8 @@
 //! A load reads one file of a backup and imports its records. The nodes run up to four each, and
 //! the command runs those that they cannot. A repeated load sends the same request, so it writes
 //! the same keys at the same version, and attempts may overlap or finish in any order.
+//!
+//! Ingesting table files would be cheaper, but needs the source's hash seed, keyspace ids and arcs.
 
 mod cluster;
 mod files;

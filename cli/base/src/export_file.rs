@@ -1,4 +1,6 @@
 //! Writes the records of `coracle export` and `coracle backup export` to a file or pipe.
+//!
+//! A second export to the same file is refused, because scheduled ones would queue without end.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};

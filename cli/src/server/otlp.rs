@@ -2,6 +2,8 @@
 //!
 //! `settings` reads the variables, and `message` encodes the spans. Each export opens its own
 //! connection and is tried once: spans are not worth a backlog.
+//!
+//! The few messages are our own, because `opentelemetry-otlp` would add 61,000 lines to the build.
 
 mod message;
 mod settings;

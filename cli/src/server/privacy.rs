@@ -1,4 +1,6 @@
 //! Keeps the machine's other users from a node's files.
+//!
+//! That includes an existing data directory, because its files bypass access control.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};

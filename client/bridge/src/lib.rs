@@ -4,6 +4,9 @@
 //! A caller submits a numbered [`Call`] and a [`Mailbox`] to a [`Handle`]. The [`Engine`]'s thread
 //! puts the [`Answer`] or [`Failure`] there and wakes the mailbox's owner.
 //!
+//! A false condition is an answer and no failure, because callers expect it and need the current
+//! entry. An error would break a correct program only once it meets a rival.
+//!
 //! Not here: event loops, and the conversion of values. They belong to the two modules.
 
 mod process;

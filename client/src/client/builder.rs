@@ -1,5 +1,8 @@
 //! Defines the `Builder` of a client: its settings, their defaults and checks, and the assembly of
 //! the client's parts.
+//!
+//! An attempt gets a second, and not the call's whole deadline. Otherwise a stalled shard would
+//! hold its node's slots five times as long, and puts could not share batches.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! Takes, renews and releases a named lock's key for one holder, and knows how long the holder may
 //! rely on it.
+//!
+//! Writes are guarded by the lock's random value, because each renewal changes its version.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,6 @@
 //! Validates the rings of a shard map, and locates positions in one of them.
+//!
+//! Dividing one ring into bands would keep arcs unique, but freeing a band would move data.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

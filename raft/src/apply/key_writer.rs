@@ -5,6 +5,8 @@
 //! difference at its own version. So a read at any version finds the entries of that version. An
 //! entry that stays is written again if the key's expiry changes. The entries of an expired value
 //! need no tombstones, because they have expired with it.
+//!
+//! An entry does not have its key's version, or every put would rewrite all of its entries.
 
 use coracle_proto::index::{self, hidden_keyspace};
 use coracle_storage::state::IndexedBatch;

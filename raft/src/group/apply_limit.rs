@@ -17,6 +17,8 @@
 //! Nor can it stop other shards. Until its response, an append counts against the bytes that all
 //! groups may have in flight to this node. So only one large append waits at a time. The leader
 //! reads the responses in order, so that one holds back those behind it.
+//!
+//! A follower that refused entries would lack them when the next leader needs it for a majority.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,6 +17,8 @@
 //!
 //! Both groups are blocked while step 4 copies R, so its size is limited to [`MERGE_BYTES_MAX`] and
 //! its dedup table to [`crate::apply::dedup::MERGE_DEDUP_MAX`].
+//!
+//! Copying beforehand would need paused compactions and a filter on versions, for a rare operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 

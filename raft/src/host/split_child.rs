@@ -8,6 +8,9 @@
 //!
 //! The parent is blocked meanwhile, mostly by creating and opening the store. So the store is
 //! prepared in advance if possible and stays open.
+//!
+//! If the parent applied further entries before the child exists, it might flush them, and a replay
+//! could no longer create the child.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

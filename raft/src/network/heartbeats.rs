@@ -4,6 +4,8 @@
 //! quorum has acknowledged one that was sent within the lease. A round trip of half a lease would
 //! thus stop a group. So a heartbeat ends after one interval and stays in flight, and its response
 //! counts for the one that is due when it arrives. Reads use the true times, from `acks`.
+//!
+//! Idle groups send heartbeats too, because their leases would otherwise need another mechanism.
 
 use std::sync::Arc;
 use std::time::Duration;

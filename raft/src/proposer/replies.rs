@@ -1,4 +1,7 @@
 //! Waits for a proposed entry and replies to its callers.
+//!
+//! A leader without a quorum fails its pending writes after one lease, so that clients move on
+//! before their attempts time out. Shorter attempts would add retries under overload.
 
 use std::time::Duration;
 

@@ -13,6 +13,8 @@
 //! leaders assign only higher timestamps, and entries with lower ones are already in the leader's
 //! log. The leader has applied an entry of its own term, so no entry that it lacks can commit below
 //! the index.
+//!
+//! Suspending a machine together with its monotonic clock breaks the bound, as it breaks leases.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Provides wall time, this node's clock offset from its peers, and cluster time. Durations are
 //! measured with the runtime's monotonic clock instead.
+//!
+//! A node whose clock is wrong does not correct it and go on leading, which would hide the fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

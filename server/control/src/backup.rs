@@ -23,6 +23,9 @@
 //! `settings`, `jobs`, `series`, `plan`, `attempt`, `chain`, `span`, `writers` and `health` decide
 //! in pure functions. Every write names its attempt and has no effect once that has ended, so the
 //! next controller continues from the records alone.
+//!
+//! A base is read from checkpoints, because pinning its version for the whole upload would hold
+//! back garbage collection on every replica.
 
 mod chain;
 mod feed;

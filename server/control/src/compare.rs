@@ -11,6 +11,8 @@
 //!
 //! The record is the only state: the schedule follows from it, and the controller repeats its marks
 //! to the replicas. Nothing is rebuilt unasked, because that would destroy a defect's evidence.
+//!
+//! Comparing at a log index instead would stop every replica's apply for a checkpoint.
 
 mod record;
 mod verdict;

@@ -2,6 +2,9 @@
 //!
 //! The supervisor makes a controller for each term, so nothing here is ever reset. Its loops are in
 //! `reconcile`, and beside the features that they serve.
+//!
+//! The next controller does not wait for this one's last steps, which a hung node can prolong.
+//! Records are not fenced by term, so each step must have a precondition or be safe to repeat.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //! far above all that the lost nodes can have assigned.
 //!
 //! A plan is for one ring and the meta group. Other rings may stay without a majority.
+//!
+//! A later plan replaces an unfinished one, which a further loss can make impossible to finish. One
+//! version decides which subscriptions go on, so some get a needless gap. Hiding all earlier
+//! versions would give one to each of them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -20,6 +20,9 @@
 //!
 //! A layout fixes the voters in each region. 1 to 5 are then solved for each region on its own
 //! (`regions`), and leaders are in the first region that can have them.
+//!
+//! The order is strict because under a single score, small gains would pay for unrelated moves.
+//! Greedy moves would get stuck on zones, and consistent hashing ignores zones and sizes.
 
 pub mod model;
 pub mod learners;

@@ -12,6 +12,9 @@
 //! `step` carries the messages between leaders, `pace` sets their timeouts, `home` proposes
 //! commits, and `decision` builds the response. The effects of the steps are in
 //! `coracle_raft::apply`. `step_list` lets small steps for one shard travel together.
+//!
+//! A resolve does not wait to share another entry. That would save nothing at the peak, and every
+//! reader or writer that meets its lock would have to end the wait.
 
 mod batch;
 mod decision;

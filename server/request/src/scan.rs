@@ -30,6 +30,8 @@
 //! **A query** is a scan of an index's entries, which lie in the shards of their keys. Each shard
 //! returns the keys that its entries stand for. Pages, tokens and the merge go by the entries, which
 //! callers see as positions.
+//!
+//! The proposed version is not rounded up for concurrent scans, because keys would expire early.
 
 mod lanes;
 mod merge;

@@ -3,6 +3,8 @@
 //! Every node verifies tokens against the keys in the policy, without I/O. Only the controller
 //! contacts issuers: it calls [`fetch_keys`] when the [`Refresher`] says so, and stores the result
 //! in the policy.
+//!
+//! If each node fetched them, one that restarts during an issuer's outage would refuse all JWTs.
 
 mod keys;
 mod url;

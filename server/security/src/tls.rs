@@ -6,6 +6,10 @@
 //!
 //! Sessions are never resumed, so every connection presents its certificate and proves its key.
 //! What a client may do, and whether its certificate is revoked, is decided for each request.
+//!
+//! A bad client certificate passes the handshake, because after an alert of TLS 1.3, a client that
+//! had sent a write would see only a broken connection. Revoked keys are in the access policy,
+//! since revocation lists would need the CA's key and a distribution of their own.
 
 mod defect;
 mod trust;

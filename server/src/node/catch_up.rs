@@ -2,6 +2,9 @@
 //! for voters that have fallen behind, but only while somebody asks.
 //!
 //! `admission` decides which requests are rejected meanwhile.
+//!
+//! A rolling restart must outlast the vote embargo, because a transfer to a replica under embargo
+//! costs an election timeout. Meanwhile the node already listens, or it would look dead.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,6 +1,9 @@
 //! Tells the client listener whether the cluster is retired.
 //!
 //! Its connections do not watch the shard map themselves, because each change would wake them all.
+//!
+//! A standby does not close connections, because clients that have it among their seeds would
+//! reconnect for ever.
 
 use coracle_proto::v1::ClusterRole;
 use tokio::sync::watch;

@@ -4,6 +4,8 @@
 //! link, heartbeats would wait there for seconds. So the sender ends some envelopes with a *window
 //! mark*, which the peer answers with a *receipt* on arrival. It keeps in transit only what the
 //! link carries in a round trip plus [`QUEUE_TARGET`].
+//!
+//! `TCP_NOTSENT_LOWAT` would not do, because it does not limit the bytes in the network or a relay.
 
 use std::collections::VecDeque;
 use std::time::Duration;

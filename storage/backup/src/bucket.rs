@@ -1,4 +1,7 @@
 //! Defines what backups need from object storage.
+//!
+//! They need no conditional puts, which some S3 servers lack, and replace no objects, which
+//! write-once buckets refuse. A cluster therefore cannot lock its series against a copy of itself.
 
 use std::sync::Arc;
 use std::time::Duration;

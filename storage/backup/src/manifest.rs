@@ -2,6 +2,9 @@
 //!
 //! The manifest names one file list per arc, and each list names its data files, always with size
 //! and SHA-256. A valid manifest therefore vouches for every byte of its base.
+//!
+//! Lists keep the manifest small: a terabyte has 65,000 files, whose names would otherwise have to
+//! pass through the meta group.
 
 use std::collections::{BTreeMap, BTreeSet};
 

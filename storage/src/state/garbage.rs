@@ -3,6 +3,9 @@
 //! RocksDB compacts only where new keys overlap old ones. Expired keys in ranges without writes
 //! would stay forever, as would most deleted ones. Each part of the key range is therefore sampled
 //! periodically, and the store's owner compacts runs of parts with enough garbage.
+//!
+//! Deleting dead keys with writes would cost as much as writing them did, and would rely on a view
+//! that a merge can invalidate.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -2,6 +2,8 @@
 //!
 //! It acts only while the store's reads are slow, and changes no result: the reader still reads
 //! every key itself, and meets any error again.
+//!
+//! RocksDB's `MultiGet` cannot do this, because it needs whole keys, including their versions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Sets all RocksDB options and creates the resources that a node's databases share: block cache,
 //! write buffer budget, rate limiter and background threads.
+//!
+//! Values stay in the tables. Blob files would write less, but an erased value would stay until the
+//! rest of its file is garbage too, and the sizes that decide splits count only tables. Files are
+//! deleted at once, because an erasure would have to wait for paced deletions.
 
 use std::ops::RangeInclusive;
 use std::path::Path;

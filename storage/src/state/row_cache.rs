@@ -18,6 +18,9 @@
 //! compaction before keys can return.
 //!
 //! Apply evaluates conditions from rows too, so a wrong row would make replicas diverge.
+//!
+//! RocksDB's own row cache needs the whole key, including the version that a reader does not know
+//! yet. A cache in `server` would have to follow splits, merges and snapshots.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Implements the node lifecycle commands: `coracle node add`, `weight`, `drain`, `undrain`,
 //! `decommission` and `gone`.
+//!
+//! A decommission that costs the tolerance of a lost zone only warns, because it is the remedy for
+//! a failing disk, and `undrain` reverses it.
 
 use std::time::{Duration, Instant};
 

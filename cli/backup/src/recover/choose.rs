@@ -1,6 +1,8 @@
 //! Makes a recovery's plan: finds the groups without a majority, and chooses a survivor for each.
 //!
 //! Arcs of different rings overlap, so a shard is compared only with the replicas of its ring.
+//!
+//! A surviving replica is always preferred to a backup, even if the backup is newer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,6 +15,8 @@
 //!
 //! Any other entry that the cluster has under the same name stays, and the mode never becomes laxer.
 //! Each entry is an ordinary change of the policy, so the cluster authorizes, checks and audits it.
+//!
+//! Replacing the whole policy could lock out the operator, or revoke a node's key.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Defines the position that a restore records in the cluster, from which another run continues.
+//!
+//! A state file could be lost, or could outlive the data that it describes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -5,6 +5,8 @@
 //!
 //! Each rule is a function from the files or the dependency graph to a list of violations. A small
 //! fixture shows that the rule can fail.
+//!
+//! No rule counts words or lines, because such limits cause edits that only move text.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

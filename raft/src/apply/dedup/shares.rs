@@ -5,6 +5,8 @@
 //!
 //! A write drops only a few released results, and their client may never write again. So the group
 //! lists the clients that have more, and every write drops some of theirs.
+//!
+//! Fixed shares would either slow a lone client early, or let a few clients fill the table.
 
 use std::collections::BTreeSet;
 

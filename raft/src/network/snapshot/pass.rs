@@ -7,6 +7,8 @@
 //!
 //! Each file is read and verified just before it is sent. The receiver keeps what has arrived
 //! (`storage::state::StagedFiles`), so an interruption only begins another pass.
+//!
+//! The sender verifies them, because a flipped bit would otherwise spread to other replicas.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;

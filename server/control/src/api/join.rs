@@ -1,4 +1,7 @@
 //! Admits nodes to the cluster.
+//!
+//! A node joins only the cluster that its seeds lead to, or after `coracle node add`. Nothing else
+//! tells a replacement from a stranger at a reused address.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //!
 //! While the bucket is away, the round waits and reads nothing more. The shards hold the rest. A
 //! deposed controller's delta is true too, and readers skip the overlap.
+//!
+//! Because the end is chosen first, any node can write a part, and no change is read twice. In
+//! return, the size is a forecast, and a sudden burst costs a false start.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,9 @@
 //! Defines the record of backups and their jobs.
 //!
 //! This file only encodes and queries the record. `jobs` changes it.
+//!
+//! Backups are recorded apart from moves and splits, because they can take hours and must not delay
+//! balancing.
 
 use std::collections::BTreeMap;
 

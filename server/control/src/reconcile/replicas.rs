@@ -19,6 +19,8 @@
 //! Between a membership change and the map update, writes with the old epoch are refused. So a
 //! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
 //! another's map to be published. Key reads check only the arc.
+//!
+//! A move swaps two voters at once, since four voters would need a quorum of three in between.
 
 mod state;
 mod liveness;

@@ -7,6 +7,8 @@
 //! With several rings, only nodes in the regions of the meta group's voters wait. The others must
 //! serve while the link to those is cut or returns. No standby has their keys, and once they reach a
 //! node that a recovery has kept, it shuts them out.
+//!
+//! The wait lasts seconds at most, or an outage of the bucket would keep a cluster from starting.
 
 use std::future::pending;
 use std::sync::atomic::Ordering::SeqCst;

@@ -1,5 +1,7 @@
 //! Applies the steps of a promotion to the records of the standby and of the primary. After a
 //! refusal the caller discards the records.
+//!
+//! Retiring changes only the cluster's role, so that an abort restores exactly what was.
 
 use coracle_proto::limits::{CLOCK_BOUND, KEYSPACES_MAX};
 use coracle_proto::reason::Fault;

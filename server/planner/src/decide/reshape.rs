@@ -12,6 +12,9 @@
 //! of the records then decides: absorb or cancel. A cancel raises both epochs to fence delayed
 //! commands, and the merge is retried a few times. Each attempt has its own merge id, so a
 //! controller paused in one attempt cannot cancel the next.
+//!
+//! Splits and merges are paced on each node, because a burst raises tail latency. One queue for the
+//! cluster would be too slow with many nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,6 +10,8 @@
 //!
 //! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
 //! shards hold them all.
+//!
+//! The controller does not read the cursors, because holds would then depend on the meta group.
 
 mod rounds;
 mod sharing;

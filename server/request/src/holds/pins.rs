@@ -1,4 +1,7 @@
 //! Pins a version on a shard's leader, or keeps it there for the scans of another node.
+//!
+//! Pins are short and never released. A count of a pin's users would never reach zero once one of
+//! them had died, and a list of their names would make each pin large.
 
 use std::time::Duration;
 

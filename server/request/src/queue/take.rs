@@ -1,4 +1,8 @@
 //! Serves a take on the queue's leader, and the retry of one.
+//!
+//! A take does not wait for a task, because it could give one to a worker that has left, and would
+//! hold back its client's watermark. An empty take stores its result, or a late copy would take a
+//! task for nobody.
 
 use std::collections::BTreeSet;
 

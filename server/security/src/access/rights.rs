@@ -1,5 +1,8 @@
 //! Applies one revision of the policy to the requests of one credential: grants, limits, usage and
 //! auditing.
+//!
+//! A node's certificate has every role, because its holder can read the node's disk anyway. So
+//! nobody is locked out by losing a separate root credential.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

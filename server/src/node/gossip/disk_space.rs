@@ -4,6 +4,9 @@
 //! One full disk is treated like one failed node: the remaining majority continues. The full node's
 //! replicas keep replicating down to half of the reserve, which is left for deletes and
 //! compactions.
+//!
+//! A nearly full leader transfers its leadership by itself, since the controller may be
+//! unavailable.
 
 use std::time::Duration;
 

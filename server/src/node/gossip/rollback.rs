@@ -4,6 +4,9 @@
 //! A duplicate of a running node exits and cannot restart. A rolled-back node quarantines its
 //! replicas and continues. A copy waits until it is verified as complete. `identity` compares the
 //! start histories.
+//!
+//! A start does not wait for those reports, because that would deadlock the restart of a whole
+//! cluster. So one may arrive after the replicas have opened, and after their vote embargo.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,6 +7,8 @@
 //!
 //! A client that ignores the limit is read only after each [`EXCESS_PAUSE`]. Its calls and their
 //! refusals then share system calls and log entries.
+//!
+//! Not reading the socket at all would make the node serve calls that have expired in it.
 
 use std::io;
 use std::pin::Pin;

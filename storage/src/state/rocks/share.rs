@@ -4,6 +4,8 @@
 //! last. Eight stores have eight write buffers and first levels, so one store with the same data
 //! needs larger ones to cost as little. A store's share is its part of the bytes of all stores, so
 //! it falls when a shard splits or another arrives.
+//!
+//! Memtables keep their size, because deferred records rely on knowing when RocksDB seals one.
 
 use super::RocksEngine;
 use crate::state::rocks_options::{RocksResources, SharedCounter, StateOptions};
