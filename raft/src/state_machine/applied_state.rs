@@ -168,6 +168,12 @@ impl AppliedState {
         self.0.exec.get().map(|exec| store.prefetcher(exec.clone()))
     }
 
+    /// Returns a prefetcher of the open store. Never waits for a write.
+    pub(super) fn current_prefetcher(&self) -> Option<Prefetcher> {
+        let exec = self.0.exec.get()?.clone();
+        self.0.summary.read().cached_reads.as_ref()?.prefetcher(exec)
+    }
+
     /// Returns whether a flush would wait for a split or merge with another local group.
     pub(crate) fn is_busy(&self) -> bool {
         self.0.busy.load(Ordering::Acquire)

@@ -28,9 +28,10 @@ impl AppliedState {
         all.into_iter().filter(is_cold).take(COLD_LOOKUPS_MAX).collect()
     }
 
-    /// Loads lookups into the caches, unless the store is closed. Blocks.
+    /// Loads lookups into the caches, unless the store is closed. Blocks, but not for a throttled
+    /// write, during which one shard's loads would hold all threads that read the node's disk.
     pub(crate) fn load(&self, lookups: Vec<Lookup>) {
-        if let Some(prefetcher) = self.store().ok().and_then(|store| self.prefetcher(&store)) {
+        if let Some(prefetcher) = self.current_prefetcher() {
             prefetcher.load(lookups);
         }
     }

@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use coracle_storage_env::exec::Exec;
 
 use crate::error::Error;
 use crate::state::engine::{Cursor, Engine, Entry, View};
 use crate::state::key;
+use crate::state::prefetch::Prefetcher;
 use crate::state::read::Reader;
 use crate::state::read_speed::ReadSpeed;
 use crate::state::row_cache::Rows;
@@ -42,6 +44,12 @@ impl CachedReads {
     pub fn has_row(&self, keyspace: u32, user_key: &[u8]) -> bool {
         let row = self.rows.for_next_view().get(&key::data_prefix(keyspace, user_key), u64::MAX);
         row.inspect(|_| self.speed.record_row()).is_some()
+    }
+
+    /// Returns a prefetcher that fills the caches on the threads of `exec`, if the store is open.
+    pub fn prefetcher(&self, exec: Arc<dyn Exec>) -> Option<Prefetcher> {
+        let (rows, speed) = (self.rows.clone(), self.speed.clone());
+        Some(Prefetcher { engine: self.engine.upgrade()?, rows, speed, exec })
     }
 
     /// Returns a reader at `clock`, the highest version written at some moment; concurrent writes

@@ -150,7 +150,10 @@ fn only_cold_keys_of_a_slow_store_are_loaded_before_a_proposal() {
     assert_eq!(cold(&reading).len(), 0, "the store is fast");
     (0..9).for_each(|_| state.store().expect("open").read_speed().record(Duration::from_secs(1)));
     assert_eq!([cold(&blind).len(), cold(&reading).len()], [0, 1]);
-    state.load(cold(&reading));
+    // A load does not wait for a write, which holds this lock.
+    let (lookups, writing) = (cold(&reading), state.0.current.write());
+    state.load(lookups);
+    drop(writing);
     assert_eq!(cold(&reading).len(), 0, "its row is cached");
 }
 
