@@ -28,6 +28,10 @@ pub const RESOLVED_INTERVAL: Duration = Duration::from_secs(10);
 /// `OVERLOADED`; the client resumes from its last resolved version.
 pub const UNREAD_MAX: Duration = Duration::from_secs(5 * 60);
 
+/// Time for the first watch of a line to end after it was sent a deletion. The next one then gets
+/// changes too, so a waiter that is frozen delays its lock once, and a distant one shares its turn.
+pub const LINE_PATIENCE: Duration = Duration::from_millis(500);
+
 /// Lead over the resolved version from which a response lists an arc. Healthy shards stay closer
 /// together, so their responses list none.
 pub const ARC_AHEAD_MS: u64 = 5_000;

@@ -62,6 +62,9 @@ pub struct ChangeQuery {
 /// The ring position of a keyspace's key; `None` if the keyspace is unknown.
 pub type PositionOf<'a> = &'a dyn Fn(u32, &[u8]) -> Option<u64>;
 
+/// Whether the change with a version and a key is wanted.
+pub type ChangeFilter<'a> = &'a dyn Fn(u64, &[u8]) -> bool;
+
 /// A put or a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedChange {
@@ -155,7 +158,17 @@ pub fn read_changes(
     query: &ChangeQuery,
     position: PositionOf<'_>,
 ) -> Result<ChangePage, ChangesError> {
-    read_page(view, query, position, LOADED_BYTES_MAX).map(|(page, _)| page)
+    read_filtered_changes(view, query, position, &|_, _| true)
+}
+
+/// Like [`read_changes`], without the changes that `filter` refuses.
+pub fn read_filtered_changes(
+    view: &ReadView,
+    query: &ChangeQuery,
+    position: PositionOf<'_>,
+    filter: ChangeFilter<'_>,
+) -> Result<ChangePage, ChangesError> {
+    read_page(view, query, position, filter, LOADED_BYTES_MAX).map(|(page, _)| page)
 }
 
 /// Reads a page that reaches the end of the log, and deducts the values that it loads, sent or not,
@@ -166,7 +179,7 @@ pub fn read_few_changes(
     position: PositionOf<'_>,
     bytes_left: &mut usize,
 ) -> Option<ChangePage> {
-    let (page, loaded_bytes) = read_page(view, query, position, *bytes_left).ok()?;
+    let (page, loaded_bytes) = read_page(view, query, position, &|_, _| true, *bytes_left).ok()?;
     *bytes_left = bytes_left.checked_sub(loaded_bytes)?;
     (!page.more).then_some(page)
 }
@@ -176,6 +189,7 @@ fn read_page(
     view: &ReadView,
     query: &ChangeQuery,
     position: PositionOf<'_>,
+    filter: ChangeFilter<'_>,
     loaded_bytes_max: usize,
 ) -> Result<(ChangePage, usize), ChangesError> {
     let arc = held_arc(view, query.arc)?;
@@ -193,7 +207,7 @@ fn read_page(
         loaded_bytes: 0,
         loaded_bytes_max,
     };
-    let cut = pager.fill(position);
+    let cut = pager.fill(position, filter);
     // These come first, because they explain a value that the pager did not find.
     if !view.is_arc_kept() && !Mutant::TellsMissing.enabled() {
         return Err(ChangesError::Moved);
@@ -335,7 +349,11 @@ struct Pager<'a> {
 
 impl Pager<'_> {
     /// Fills the page, and returns its end unless that is the end of the log.
-    fn fill(&mut self, position: PositionOf<'_>) -> Result<Option<Cut>, ChangesError> {
+    fn fill(
+        &mut self,
+        position: PositionOf<'_>,
+        filter: ChangeFilter<'_>,
+    ) -> Result<Option<Cut>, ChangesError> {
         let (view, query, settled) = (self.view, self.query, self.settled);
         let mut scanned = 0;
         for record in change_records(view.reader.view(), query.keyspace, query.after, settled)? {
@@ -361,7 +379,7 @@ impl Pager<'_> {
             scanned += record.stored_bytes();
             for change in record {
                 let (version, key) = change?;
-                if !self.is_wanted(version, &key) {
+                if !self.is_wanted(version, &key) || !filter(version, &key) {
                     continue;
                 }
                 let position = position(query.keyspace, &key).ok_or(ChangesError::Moved)?;

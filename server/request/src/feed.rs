@@ -7,7 +7,8 @@
 //! **On the client's node**, [`watch`] opens a watch at a version from [`snapshot`]. `notifier`
 //! polls the leaders for the `ranges` of all watches of a ring together, as often as `pace` allows,
 //! and `intervals` finds the watches of a changed key. `reach` decides when they should move to
-//! another node.
+//! another node. `batches` lets the reads of different ranges share a pass over the log, and `line`
+//! wakes one of a lock's waiters.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
 //! [`subscriptions`], and for the other readers in [`crate::holds`]. [`queues`] counts tasks.
@@ -31,7 +32,9 @@ mod cursors;
 mod checks;
 mod pages;
 mod outlet;
+mod line;
 mod registry;
+mod batches;
 mod reads;
 mod pace;
 mod reach;

@@ -15,7 +15,9 @@ use coracle_proto::shard_map::{
 };
 use coracle_proto::{peer, ring, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
-use coracle_raft::change_log::{ChangePage, ChangeQuery, ChangesError, LoggedChange, read_changes};
+use coracle_raft::change_log::{
+    ChangePage, ChangeQuery, ChangesError, LoggedChange, read_filtered_changes,
+};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
@@ -25,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::fixer::Fixer;
+use super::intervals::Intervals;
 use crate::call::error::{self, LeaderHint, ServeError};
 use crate::call::response;
 use crate::holds::Holds;
@@ -58,10 +61,11 @@ impl Leader {
         Err(Fault::new(Reason::Unsupported, message))
     }
 
-    /// Reads a page of changes.
+    /// Reads a page of changes. With `ranges`, it has only their changes after their cursors.
     pub(super) async fn changes(
         &self,
         request: peer::ChangesRequest,
+        ranges: Vec<peer::ChangesRequest>,
     ) -> Result<peer::ChangesResponse, Fault> {
         let _permit = self.router.admission().admit(0)?;
         let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(DEADLINE_MAX);
@@ -70,7 +74,7 @@ impl Leader {
             return Err(Fault::invalid("keyspace", "the system keyspace cannot be watched"));
         }
         let group = self.group(&cursor, deadline).await?;
-        let page = self.read_page(&group, cursor, request, deadline).await;
+        let page = self.read_page(&group, cursor, request, ranges, deadline).await;
         page.map(encode_page).map_err(|error| self.to_fault(&group, error))
     }
 
@@ -79,6 +83,7 @@ impl Leader {
         group: &Arc<Group>,
         cursor: peer::ShardCursor,
         request: peer::ChangesRequest,
+        ranges: Vec<peer::ChangesRequest>,
         deadline: Instant,
     ) -> Result<ChangePage, ServeError> {
         let id = KeyspaceId(request.keyspace);
@@ -112,7 +117,8 @@ impl Leader {
             upto: (request.upto != 0).then_some(request.upto),
         };
         let read = move |view: &ReadView| {
-            read_changes(view, &query, &|keyspace: u32, key: &[u8]| position(&map, keyspace, key))
+            let position_of = |keyspace: u32, key: &[u8]| position(&map, keyspace, key);
+            read_filtered_changes(view, &query, &position_of, &filter_of(&ranges))
         };
         let page = group.read_local(0, deadline, read).await?;
         // The cleanup of a deleted keyspace is no change that a watch may see.
@@ -180,6 +186,21 @@ impl Leader {
         let leader = known.leader.filter(|node| *node != self.router.node());
         let leader = leader.map(|node| LeaderHint { node, term: known.leader_term });
         error::not_leader(map.as_deref(), shard, leader).with(metadata::NODE, self.router.node())
+    }
+}
+
+/// Returns whether a change lies in one of the ranges and after its cursor, or there are none.
+fn filter_of(ranges: &[peer::ChangesRequest]) -> impl Fn(u64, &[u8]) -> bool {
+    let mut intervals = Intervals::default();
+    for (index, range) in ranges.iter().enumerate() {
+        intervals.insert(index as u64, range.start.clone(), range.end.clone());
+    }
+    move |version, key| {
+        let mut is_wanted = ranges.is_empty();
+        intervals.containing(key, |index| {
+            is_wanted |= ranges[index as usize].cursor.is_none_or(|it| it.after < version);
+        });
+        is_wanted
     }
 }
 

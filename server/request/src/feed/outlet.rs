@@ -45,6 +45,10 @@ pub(super) struct Outlet {
     covers_ring: bool,
     /// Whether its keys are of one entity, and it has only that position.
     pub(super) is_of_entity: bool,
+    /// Whether its last page was so large that it gains nothing from sharing the next read.
+    pub(super) has_large_pages: bool,
+    /// Whether it waits in a line, and is not marked.
+    is_queued: bool,
     /// Whether to send a response even without news.
     is_due: bool,
     /// Whether a higher resolved version is worth a response of its own. Only a tick sets it, or
@@ -64,6 +68,7 @@ impl Outlet {
         selection: SelectionId,
         keyspace: u32,
         position: Option<u64>,
+        is_queued: bool,
         start: &ArcMap<u64>,
         frontier: &Frontier,
         now: Instant,
@@ -72,7 +77,7 @@ impl Outlet {
         let narrowed = part.map(|(span, version)| ArcMap::new(vec![(span, *version)]));
         let start = narrowed.as_ref().unwrap_or(start);
         let listed_max = ARCS_MAX.saturating_sub(start.iter().count()) / 2;
-        let first = progress(start, listed_max);
+        let first = v1::WatchResponse { is_queued, ..progress(start, listed_max) };
         let outlet = Outlet {
             selection,
             keyspace,
@@ -84,6 +89,8 @@ impl Outlet {
             listed_max,
             covers_ring: start.covers_ring(),
             is_of_entity: narrowed.is_some(),
+            has_large_pages: false,
+            is_queued,
             is_due: false,
             is_owed: false,
             sent_at: now,
@@ -91,6 +98,12 @@ impl Outlet {
             unread_since: Some(now),
         };
         (outlet, first)
+    }
+
+    /// Tells the reader that its wait in a line is over.
+    pub(super) fn end_queueing(&mut self) {
+        (self.is_queued, self.is_due) = (false, true);
+        self.signal.wake.notify_one();
     }
 
     /// Returns whether the reader waits for a response.
@@ -133,6 +146,7 @@ impl Outlet {
         }
         let mut response = progress(&complete, self.listed_max);
         (response.checked, response.unchecked) = answer.unwrap_or_default();
+        response.is_queued = self.is_queued;
         self.cursors.compact(frontier);
         self.resolved = response.resolved_version;
         self.sent_lowest = self.resolved.max(self.lowest_seen(frontier));

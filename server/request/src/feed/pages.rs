@@ -67,7 +67,7 @@ impl Page {
         Ok(Page { selection: query.selection, span, from, to, changes, offsets })
     }
 
-    fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let count = self.changes.len();
         PAGE_OVERHEAD_BYTES + self.offsets[count] + count * size_of::<v1::Change>()
     }
@@ -165,6 +165,10 @@ impl Slices {
 
     pub(super) fn is_empty(&self) -> bool {
         self.count == 0
+    }
+
+    pub(super) fn last(&self) -> Option<&v1::Change> {
+        self.parts.last().and_then(|(page, range)| page.changes[range.clone()].last())
     }
 
     /// Returns the changes, whose keys and values stay shared with the pages.

@@ -124,9 +124,20 @@ impl FeedPeers {
         request: peer::ChangesRequest,
         deadline: Instant,
     ) -> Result<peer::ChangesResponse, Fault> {
+        self.changes_in(request, &[], deadline).await
+    }
+
+    /// Like [`FeedPeers::changes`]. With `ranges`, the page may lack the changes that none of them
+    /// has after its cursor.
+    pub(super) async fn changes_in(
+        &self,
+        request: peer::ChangesRequest,
+        ranges: &[peer::ChangesRequest],
+        deadline: Instant,
+    ) -> Result<peer::ChangesResponse, Fault> {
         self.check_enabled()?;
         let shard = ShardId(cursor_of(&request)?.shard);
-        match self.ask_leader(shard, Kind::Changes(request), deadline).await? {
+        match self.ask_leader(shard, Kind::Changes(request), ranges, deadline).await? {
             Answer::Changes(page) => Ok(page),
             _ => Err(mismatched()),
         }
@@ -171,7 +182,7 @@ impl FeedPeers {
     ) -> Result<(), Fault> {
         let shard = ShardId(cursor.shard);
         let request = peer::PollRequest { cursors: vec![cursor], ..Default::default() };
-        match self.ask_leader(shard, Kind::Poll(request), deadline).await? {
+        match self.ask_leader(shard, Kind::Poll(request), &[], deadline).await? {
             Answer::Poll(response) if response.shards.iter().any(|it| it.end == cursor.end) => {
                 Ok(())
             }
@@ -184,12 +195,13 @@ impl FeedPeers {
         &self,
         shard: ShardId,
         kind: Kind,
+        selections: &[peer::ChangesRequest],
         deadline: Instant,
     ) -> Result<Answer, Fault> {
         let (mut failed, mut backoff) = (None, BACKOFF_MIN);
         loop {
             let node = self.leader_of(shard, failed);
-            let fault = match self.attempt(shard, node, kind.clone(), deadline).await {
+            let fault = match self.attempt(shard, node, kind.clone(), selections, deadline).await {
                 Ok(answer) => return Ok(answer),
                 Err(fault) if is_transient(&fault) => fault,
                 Err(fault) => return Err(fault),
@@ -210,6 +222,7 @@ impl FeedPeers {
         shard: ShardId,
         node: Option<NodeId>,
         mut kind: Kind,
+        selections: &[peer::ChangesRequest],
         deadline: Instant,
     ) -> Result<Answer, Fault> {
         let map = self.router().current_map()?;
@@ -229,7 +242,7 @@ impl FeedPeers {
         };
         let answer = tokio::select! {
             biased;
-            answer = self.ask(node, kind, Vec::new(), time) => answer?.0,
+            answer = self.ask(node, kind, selections.to_vec(), time) => answer?.0,
             () = self.router().leader_changed(shard, node) => {
                 return Err(unreachable(node, "the shard has a new leader"));
             }
@@ -291,7 +304,7 @@ impl FeedPeers {
     ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         match kind {
             Kind::Changes(request) => {
-                Ok((Answer::Changes(self.leader.changes(request).await?), Vec::new()))
+                Ok((Answer::Changes(self.leader.changes(request, selections).await?), Vec::new()))
             }
             Kind::Poll(peer::PollRequest { subscriptions: Some(request), .. }) => {
                 let read = self.read_subscriptions.lock().clone();

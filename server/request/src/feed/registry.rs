@@ -19,6 +19,7 @@ use super::attached::SELECTIONS_MAX;
 use super::checks::Rounds;
 use super::cursors::{ArcMap, Cursor, Frontier, Span};
 use super::intervals::Intervals;
+use super::line::Line;
 use super::outlet::{Outlet, Signal, lowest};
 use super::pages::{Page, Pages, Query, SelectionId, Slices};
 use super::ranges;
@@ -32,6 +33,9 @@ const CATCH_UP_MS: u64 = 1_000;
 /// Its other arcs wait. Recent pages are small, and many shards change at once.
 const RECENT_PAGES_MAX: usize = 16;
 const CATCH_UP_PAGES_MAX: usize = 4;
+/// Memory of a page from which its watch reads the next one alone. Such watches would fill the
+/// pages that others share, and their changes cost more than the pass over the log.
+const SHARED_PAGE_BYTES_MAX: usize = 64 << 10;
 /// Retry delay for a watch beyond the limit: watches are long-lived, so places free up slowly.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 /// Longest time for which a node that is cut off refuses watches. It then accepts them until it has
@@ -51,6 +55,8 @@ pub(super) struct Selection {
     pub(super) end: Bytes,
     pub(super) keys_only: bool,
     pub(super) with_before: bool,
+    /// Whether its watches form a [`Line`].
+    pub(super) in_line: bool,
     /// The position of all its keys, if they are of one entity.
     pub(super) position: Option<u64>,
 }
@@ -88,6 +94,8 @@ pub(super) struct Read {
     pub(super) selection: Selection,
     pub(super) target: u64,
     pub(super) is_catching_up: bool,
+    /// Whether it may join other reads in a batch.
+    pub(super) is_shared: bool,
 }
 
 /// The result of [`Registry::take`].
@@ -112,7 +120,9 @@ pub(super) struct Registry {
     pub(super) slow_shards: BTreeSet<ShardId>,
     outlets: BTreeMap<WatchId, Outlet>,
     selection_ids: BTreeMap<Selection, SelectionId>,
+    /// Each with its watches, except those that are queued in its line.
     selections: BTreeMap<SelectionId, (Selection, BTreeSet<WatchId>)>,
+    lines: BTreeMap<SelectionId, Line<WatchId>>,
     keyspaces: BTreeMap<u32, WatchedKeyspace>,
     /// The selections by [`Selection::position`].
     by_position: BTreeSet<(Option<u64>, SelectionId)>,
@@ -185,8 +195,13 @@ impl Registry {
             watched.ranges.insert(shared.0, selection.start.clone(), selection.end.clone());
             self.by_position.insert((position, shared));
         }
-        self.selections.entry(shared).or_insert((selection, BTreeSet::new())).1.insert(id);
-        let (outlet, first) = Outlet::new(shared, keyspace, position, start, &self.frontier, now);
+        let is_queued =
+            selection.in_line && self.lines.entry(shared).or_insert_with(Line::new).join(id);
+        if !is_queued {
+            self.selections.entry(shared).or_insert((selection, BTreeSet::new())).1.insert(id);
+        }
+        let (outlet, first) =
+            Outlet::new(shared, keyspace, position, is_queued, start, &self.frontier, now);
         for span in outlet.cursors.spans() {
             self.watchers.update(span, |_, watchers| {
                 watchers.count += 1;
@@ -209,6 +224,9 @@ impl Registry {
                 watchers.since.take_if(|_| watchers.count == 0);
             });
         }
+        if let Some(next) = self.lines.get_mut(&shared).and_then(|line| line.leave(id)) {
+            self.end_queueing(next);
+        }
         let (selection, watches) = self.selections.get_mut(&shared).expect("it has a watch");
         watches.remove(&id);
         if !watches.is_empty() {
@@ -223,6 +241,15 @@ impl Registry {
         self.by_position.remove(&(selection.position, shared));
         self.selection_ids.remove(&*selection);
         self.selections.remove(&shared);
+        self.lines.remove(&shared);
+    }
+
+    /// Lets a queued watch get the changes above the frontier. Its reader finds the earlier ones by
+    /// reading the key.
+    fn end_queueing(&mut self, id: WatchId) {
+        let outlet = self.outlets.get_mut(&id).expect("a line lists open watches");
+        outlet.end_queueing();
+        self.selections.get_mut(&outlet.selection).expect("it has a watch").1.insert(id);
     }
 
     /// Removes a watch, whose stream then returns `fault`.
@@ -422,6 +449,8 @@ impl Registry {
     pub(super) fn tick(&mut self, map: &ShardMap, now: Instant) -> Duration {
         self.pages.evict(now);
         self.watchers.coalesce();
+        let moved_up: Vec<_> = self.lines.values_mut().filter_map(|line| line.tick(now)).collect();
+        moved_up.into_iter().for_each(|id| self.end_queueing(id));
         self.slow_shards.retain(|shard| map.shard(*shard).is_some());
         for (id, watched) in &mut self.keyspaces {
             let record = map.keyspace_by_id(KeyspaceId(*id));
@@ -488,11 +517,15 @@ impl Registry {
                 let Some((number, page)) = self.pages.find(&query) else { break };
                 let Some(cursor) = slices.add(&page, &query.cursor) else { break };
                 outlet.cursors.advance(page.span, &cursor);
+                outlet.has_large_pages = page.memory_bytes() > SHARED_PAGE_BYTES_MAX;
                 if is_alone && cursor == page.to {
                     self.pages.remove(number);
                 }
                 query = Query { selection, span: page.span, cursor };
             }
+        }
+        if let Some((line, last)) = self.lines.get_mut(&selection).zip(slices.last()) {
+            line.record(id, last.entry.is_none(), now);
         }
         let response = outlet.respond(&slices, &self.frontier, &self.rounds, now);
         // The shard of an entity resolves its changes without the others.
@@ -525,7 +558,8 @@ impl Registry {
             } else {
                 self.reads.insert(query.clone(), BTreeSet::from([id]));
                 let selection = self.selections[&outlet.selection].0.clone();
-                reads.push(Read { query, selection, target, is_catching_up });
+                let is_shared = !outlet.has_large_pages;
+                reads.push(Read { query, selection, target, is_catching_up, is_shared });
             }
         }
         reads
@@ -534,6 +568,12 @@ impl Registry {
 
 /// The reads' side.
 impl Registry {
+    /// Returns whether different selections have reads under way.
+    pub(super) fn has_different_reads(&self) -> bool {
+        let mut selections = self.reads.keys().map(|query| query.selection);
+        selections.next().zip(selections.next_back()).is_some_and(|(first, last)| first != last)
+    }
+
     /// Forgets a read if no watch needs it any more. Returns whether it did.
     pub(super) fn abandon_if_unneeded(&mut self, query: &Query) -> bool {
         let is_needed =

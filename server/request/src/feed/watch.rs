@@ -353,5 +353,6 @@ fn selection_of(
         end: Bytes::from(end),
         keys_only: request.keys_only,
         with_before: request.with_before,
+        in_line: request.in_line,
     })
 }

@@ -20,6 +20,7 @@ use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;
 use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::service_commit::{commit, count_all, keys_on};
@@ -255,6 +256,59 @@ async fn a_watch_resumes_on_another_node_after_a_version_or_after_those_of_its_a
 
     let future = open(&nodes.two, after(middle + HybridTime::at_ms(3_600_000).0)).await;
     assert_eq!(future.err().map(|fault| fault.reason), Some(Reason::InvalidArgument));
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_resume_together_share_their_reads() {
+    let (nodes, mut written) = (Nodes::start().await, Vec::new());
+    let mut starts = Vec::new();
+    for _ in 0..3 {
+        starts.push(snapshot(&nodes.one).await);
+        written.extend(write_keys(&nodes.one).await);
+        nodes.clock.advance(Duration::from_secs(2));
+    }
+    let (before, mut readers) = (nodes.net.forwards.load(Ordering::SeqCst), Vec::new());
+    for number in 0..240 {
+        // Single keys, and prefixes of ten keys or of none.
+        let (key, after_version) = (format!("k{:02}", number % 80), starts[number % 3]);
+        let (request, start) = match number % 80 {
+            0..40 => (only(&key), key),
+            40..44 => (prefix(""), format!("k{}", number % 4)),
+            _ => (prefix(""), key),
+        };
+        let request = v1::WatchRequest { prefix: start.clone().into(), after_version, ..request };
+        let own = written.iter().filter(|it| it.0.starts_with(&start) && it.1 > after_version);
+        readers.push((Reader::open(&nodes.two, request).await, own.cloned().collect::<Vec<_>>()));
+    }
+    let newest = written.last().unwrap().1;
+    join_all(readers.iter_mut().map(|(reader, own)| async move {
+        reader.find(|response| response.resolved_version >= newest).await;
+        let arrived = reader.changes.iter().map(|it| (text(&it.key), it.version));
+        let mut arrived: Vec<Written> = arrived.collect();
+        arrived.sort();
+        own.sort();
+        assert_eq!(arrived, *own);
+    }))
+    .await;
+    let requests = nodes.net.forwards.load(Ordering::SeqCst) - before;
+    assert!(requests < 100, "{requests} requests, where reads of their own take 300");
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_line_passes_a_first_watch_that_stays_after_a_deletion() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let request = v1::WatchRequest { in_line: true, ..only(&key) };
+    let mut first = Reader::open(&nodes.one, request.clone()).await;
+    let mut second = Reader::open(&nodes.one, request).await;
+    first.expect(&[write(&nodes.one, &key, "held").await]).await;
+    let delete = v1::DeleteRequest { key: key.clone().into(), ..Default::default() };
+    nodes.one.execute(v1::pipeline_request::Operation::Delete(delete)).await.expect("a write");
+    first.find(|response| !response.changes.is_empty()).await;
+    second.find(|response| !response.is_queued).await;
+    second.changes.clear();
+    second.expect(&[write(&nodes.one, &key, "held again").await]).await;
     nodes.stop().await;
 }
 

@@ -156,6 +156,24 @@ fn an_attached_page_replaces_the_read_only_if_it_leaves_no_gap() {
 }
 
 #[test]
+fn only_the_first_of_a_line_is_marked_and_the_next_is_told_when_it_leaves() {
+    let (mut registry, map, now) = (registry(), map(), Instant::now());
+    let selection = Selection { keyspace: 1, in_line: true, ..Selection::default() };
+    let start = ArcMap::new(vec![(Span::RING, 10)]);
+    let added = [(); 3].map(|()| registry.add(selection.clone(), &start, now).unwrap());
+    assert_eq!(added.each_ref().map(|it| it.2.is_queued), [false, true, true]);
+    let [first, second, third] = added.map(|it| it.0);
+    book(&mut registry, 0);
+    assert_eq!(registry.serve_marked(map.default_ring()).0, 1);
+    registry.remove(first);
+    assert_eq!([second, third].map(|id| is_woken(&registry, id)), [true, false]);
+    let (response, _) = registry.take(second, map.default_ring(), now).response.unwrap();
+    assert!(!response.is_queued);
+    [third, second].into_iter().for_each(|id| registry.remove(id));
+    assert!(registry.selections.is_empty() && registry.lines.is_empty());
+}
+
+#[test]
 fn polls_bring_no_pages_for_a_watch_of_some_arcs() {
     let (mut registry, now) = (registry(), Instant::now());
     let (low, high) = ((Span::new(0, MIDDLE), 10), (Span::new(MIDDLE, 0), 11));
