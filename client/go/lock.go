@@ -25,6 +25,9 @@ const (
 	clockMargin = 4 * clockBound
 	// watchedPollInterval is the pause between reads of a watched key. A watch stalls silently.
 	watchedPollInterval = 2 * time.Second
+	// outOfTurnWait is the time that a queued waiter leaves to those ahead when it finds the lock
+	// free. If the lock is free then too, the line is stuck, and the waiter tries out of turn.
+	outOfTurnWait = time.Second
 )
 
 // ErrLockLost is wrapped by the [ConditionFailed] of a lock's writes and release after its loss.
@@ -52,7 +55,8 @@ type Lock struct {
 }
 
 // Lock waits for the lock that is the key name, also through outages, until the context ends. If
-// its holder dies, a lock is free after ttl, which is at least 5 s; 30 s suits most.
+// its holder dies, a lock is free after ttl, which is at least 5 s; 30 s suits most. A release wakes
+// the client that has waited longest, but whoever finds the lock free may get it.
 func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
 	return c.Campaign(ctx, name, nil, ttl)
 }
@@ -79,7 +83,7 @@ func (c *Client) Campaign(ctx context.Context, name string, value []byte, ttl ti
 		return lock, err
 	}
 	// Reading first keeps the waiters' failed attempts out of the shard's log.
-	for holder, err := range c.poll(ctx, name) {
+	for holder, err := range c.poll(ctx, name, true) {
 		if holder == nil && err == nil {
 			lock, err = c.claim(ctx, name, value, ttl)
 		}
@@ -101,7 +105,7 @@ func (c *Client) Leader(ctx context.Context, name string) ([]byte, error) {
 func (c *Client) Observe(ctx context.Context, name string) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		last, isFirst := []byte(nil), true
-		for holder, err := range c.poll(ctx, name) {
+		for holder, err := range c.poll(ctx, name, false) {
 			var value []byte
 			if holder != nil {
 				value = holder.Value
@@ -124,20 +128,25 @@ func payloadOf(holder *Entry) []byte {
 	return append([]byte{}, holder.Value[len(holderID.Find(holder.Value)):]...)
 }
 
-// poll reads a key whenever it may have changed or expired, until the context ends.
-func (c *Client) poll(ctx context.Context, key string) iter.Seq2[*Entry, error] {
+// poll reads a key whenever it may have changed or expired, until the context ends. With inLine,
+// it leaves changes and expiries to the waiters that came earlier.
+func (c *Client) poll(ctx context.Context, key string, inLine bool) iter.Seq2[*Entry, error] {
 	return func(yield func(*Entry, error) bool) {
 		ctx, cancel := context.WithCancel(withoutSpans(ctx))
 		defer cancel()
-		for w := (&waiter{client: c, keys: Key(key)}); ctx.Err() == nil; {
+		for w := (&waiter{client: c, keys: Key(key), inLine: inLine}); ctx.Err() == nil; {
 			entry, err := c.Get(ctx, key)
+			if entry == nil && err == nil && w.isQueued.Load() {
+				w.wait(ctx, outOfTurnWait)
+				entry, err = c.Get(ctx, key)
+			}
 			if !yield(entry, err) {
 				return
 			}
 			limit := watchedPollInterval
 			if err != nil {
 				limit = pollInterval
-			} else if entry != nil && !entry.ExpiresAt.IsZero() {
+			} else if entry != nil && !entry.ExpiresAt.IsZero() && !w.isQueued.Load() {
 				left := entry.ExpiresAt.Sub(time.UnixMilli(int64(c.cluster.nowMs())))
 				limit = min(limit, max(left, 20*time.Millisecond))
 			}

@@ -208,10 +208,12 @@ func arcAt(arcs []*v1.ArcVersion, position uint64) *v1.ArcVersion {
 // waiter paces the reads of a caller that waits for keys to change. Its watch only shortens the
 // pauses, so it also works without a change log or the right to watch.
 type waiter struct {
-	client  *Client
-	keys    Range
-	changed chan struct{}
-	isOpen  atomic.Bool // The watch reports every write from now on.
+	client   *Client
+	keys     Range
+	inLine   bool // Of a node's waiters with this flag, only the first gets changes.
+	changed  chan struct{}
+	isOpen   atomic.Bool // The watch reports every write from now on, or the end of isQueued.
+	isQueued atomic.Bool // Other waiters are ahead in the line.
 }
 
 // wait returns after a change, or after limit at the latest. The watch ends with the first call's
@@ -233,11 +235,18 @@ func (w *waiter) wait(ctx context.Context, limit time.Duration) {
 
 func (w *waiter) follow(ctx context.Context) {
 	for pause := time.Duration(0); sleep(ctx, pause); pause = reopenAfter {
-		for event, err := range w.client.Watch(ctx, w.keys, WatchOptions{KeysOnly: true}) {
-			// A write between the last read and the start of the watch is not reported.
-			if wasOpen := w.isOpen.Swap(err == nil); !wasOpen || event.Resolved == 0 {
+		request := &v1.WatchRequest{Keyspace: w.client.keyspace, KeysOnly: true, InLine: w.inLine}
+		request.Start, request.End, request.Prefix = w.keys.bounds()
+		parts := w.client.newFeed(w.keys, request)
+		for isOpen := true; isOpen; {
+			part, err := parts.next(ctx)
+			isOpen = err == nil
+			wasOpen, wasQueued := w.isOpen.Swap(isOpen), w.isQueued.Swap(part.GetIsQueued())
+			// A write between the last read and the start of the watch, or of its turn, is not reported.
+			if !part.GetIsQueued() && (!isOpen || !wasOpen || wasQueued || len(part.Changes) > 0) {
 				notify(w.changed)
 			}
 		}
+		parts.close()
 	}
 }

@@ -21,6 +21,8 @@ mod key_watch;
 
 use claim::Claim;
 pub(crate) use claim::payload_of;
+#[doc(hidden)]
+pub use key_watch::Waiter;
 pub(crate) use key_watch::{KeyWatch, is_passing};
 
 /// The TTL of an election, and a good one for most locks: it outlasts several failovers.
@@ -32,9 +34,9 @@ pub const TTL_MIN: Duration = Duration::from_secs(5);
 
 /// A named lock, which nobody need hold yet. Cheap to clone.
 ///
-/// The waiters of one client take turns, so that a release wakes only the first. Those of different
-/// clients have no order, and a holder that asks again waits like any other. Dropping the future of
-/// an acquisition is safe: if it has taken the lock, the client releases it.
+/// A release wakes one waiter. Clients are woken in the order of their arrival, and the waiters of
+/// one client take turns. That order is no guarantee: whoever finds the lock free may get it.
+/// Dropping the future of an acquisition is safe: if it has taken the lock, the client releases it.
 #[derive(Clone)]
 #[must_use = "call acquire, try_acquire or acquire_within"]
 pub struct NamedLock {
@@ -100,19 +102,15 @@ impl NamedLock {
         let mut queued = pin!(self.turn());
         let mut turn = timeout(spare.min(self.ttl), &mut queued).await.ok().transpose()?;
         let mut last = self.try_acquire().await;
-        let mut watch = KeyWatch::new(self.context.clone(), self.key.clone());
+        let mut waiter = self.waiter();
         while is_open(&last) && Instant::now() < deadline {
             let attempt = async {
                 if turn.is_none() {
                     // A waiter ahead may no longer be polled, so read once per TTL out of turn.
                     turn = timeout(self.ttl, &mut queued).await.ok().transpose()?;
-                    watch = KeyWatch::new(self.context.clone(), self.key.clone());
+                    waiter = self.waiter();
                 }
-                // Reading first keeps the waiters' failed attempts out of the shard's log.
-                match watch.next().await? {
-                    Some(_) => Ok(None),
-                    None => self.try_acquire().await,
-                }
+                if waiter.is_free().await? { self.try_acquire().await } else { Ok(None) }
             };
             match timeout_at(deadline, attempt).await {
                 Ok(result) => last = result,
@@ -129,6 +127,13 @@ impl NamedLock {
         self.check_ttl()?;
         let place = (self.context.keyspace.clone(), self.key.clone());
         Ok(self.context.driver.lock_turns.take(vec![place]).await)
+    }
+
+    /// Returns a waiter, which joins those of other clients once it has to wait. For callers with
+    /// their own loop of attempts. Not a stable API.
+    #[doc(hidden)]
+    pub fn waiter(&self) -> Waiter {
+        Waiter::new(self.context.clone(), self.key.clone())
     }
 
     fn check_ttl(&self) -> Result<(), Error> {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::lock::TTL_DEFAULT;
-use coracle_client::{Election, Error, ErrorKind, Keyspace, NamedLock, Outcome};
+use coracle_client::lock::{TTL_DEFAULT, Waiter};
+use coracle_client::{Error, ErrorKind, Keyspace, NamedLock, Outcome};
 use futures_util::TryStreamExt;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout, timeout_at};
@@ -49,6 +49,7 @@ pub(crate) async fn acquire(
             }
             false => None,
         };
+        let mut waiter = named.waiter();
         loop {
             let (answer, answered) = oneshot::channel();
             let keeper = caller.calls.keepers.subscribe();
@@ -61,7 +62,7 @@ pub(crate) async fn acquire(
                 Ok(None) if !waits => return Ok(Answer::Acquired(None)),
                 Ok(None) => {
                     obstacle = "it is still held".to_owned();
-                    first_value(&election, Option::is_none).await?;
+                    until_free(&mut waiter).await?;
                 }
                 Err(error) if waits && is_passing(&error) => {
                     obstacle = error.to_string();
@@ -124,8 +125,13 @@ pub(crate) async fn next_leader(
     name: Bytes,
     known: Option<Bytes>,
 ) -> Result<Answer, Failure> {
-    let election = keyspace.election(name);
-    first_value(&election, |value| *value != known).await.map(Answer::Leader)
+    let mut values = keyspace.election(name).observe();
+    while let Some(value) = values.try_next().await? {
+        if value != known {
+            return Ok(Answer::Leader(value));
+        }
+    }
+    Err(Failure::closed(Outcome::NotApplied))
 }
 
 /// Makes one attempt, and releases its lock once that is given up. Dropping the answer gives it up
@@ -162,18 +168,15 @@ async fn keep(
     }
 }
 
-/// Returns the first value of the election that is wanted, beginning with the current one.
-async fn first_value(
-    election: &Election,
-    is_wanted: impl Fn(&Option<Bytes>) -> bool,
-) -> Result<Option<Bytes>, Failure> {
-    let mut values = election.observe();
-    while let Some(value) = values.try_next().await? {
-        if is_wanted(&value) {
-            return Ok(value);
+/// Waits until the lock is worth another attempt, also through outages.
+async fn until_free(waiter: &mut Waiter) -> Result<(), Error> {
+    loop {
+        match waiter.is_free().await {
+            Ok(true) => return Ok(()),
+            Err(error) if !is_passing(&error) => return Err(error),
+            Ok(false) | Err(_) => {}
         }
     }
-    Err(Failure::closed(Outcome::NotApplied))
 }
 
 /// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an

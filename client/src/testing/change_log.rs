@@ -8,6 +8,8 @@ use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1;
 use tokio::sync::watch;
 
+use crate::turns::Turns;
+
 /// A place in a keyspace's log: a version and a key.
 pub(super) type LogKey = (u64, Bytes);
 
@@ -17,6 +19,8 @@ pub(super) struct ChangeLog {
     keyspaces: BTreeMap<KeyspaceId, KeyspaceLog>,
     /// The subscriptions, as of the last write to their keyspace.
     pub(super) subscriptions: Vec<Progress>,
+    /// The lines of the watches with `in_line`, by their first key. All nodes share them.
+    pub(super) lines: Turns,
     /// Wakes the watches, and the waits for a task.
     wake: watch::Sender<()>,
 }

@@ -255,6 +255,56 @@ async fn the_waiters_of_one_client_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_release_wakes_only_the_client_that_has_waited_longest() {
+    const WAITERS: u32 = 30;
+    let (fake, _kv, named) = setup().await;
+    let clients = join_all((0..WAITERS).map(|_| fake.client())).await;
+    let first = take(&named).await;
+    let tokens = join_all(clients.iter().zip(0..).map(|(kv, number)| async move {
+        sleep(Duration::from_millis(10) * number).await;
+        let lock = kv.lock("job", TTL).acquire().await.unwrap();
+        sleep(Duration::from_millis(5)).await;
+        assert!(lock.release().await.unwrap());
+        lock.token()
+    }));
+    let release = async {
+        sleep(SECOND).await;
+        assert!(first.release().await.unwrap());
+        fake.counts().requests
+    };
+    let (tokens, before) = tokio::join!(tokens, release);
+    assert!(tokens.is_sorted());
+    assert!(fake.counts().requests - before < u64::from(WAITERS) * 7, "{:?}", fake.counts());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_frozen_first_waiter_delays_a_release_once_and_an_expiry_for_seconds() {
+    for expires in [false, true] {
+        let (fake, kv, named) = setup().await;
+        let (holder, rival) = (fake.client().await, fake.client().await);
+        let (began, lock) = (Instant::now(), take(&holder.lock("job", TTL)).await);
+        let mut frozen = pin!(named.acquire());
+        assert!(timeout(SECOND / 2, &mut frozen).await.is_err());
+        let named = rival.lock("job", TTL);
+        let free = async {
+            sleep(SECOND / 2).await;
+            if expires {
+                holder.close().await;
+                return began + TTL;
+            }
+            assert!(lock.release().await.unwrap());
+            Instant::now()
+        };
+        let (next, freed) = tokio::join!(named.acquire_within(TTL * 2), free);
+        let limit = if expires { SECOND * 3 } else { SECOND / 2 };
+        assert!(freed.elapsed() < limit + MOMENT, "{:?}", freed.elapsed());
+        let next = next.unwrap().expect("the second waiter gets the lock");
+        assert!(passes_guard(&kv, &next).await && next.release().await.unwrap());
+        assert!(expires || hand_over(&named).await < SECOND / 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiter_that_is_no_longer_polled_blocks_nobody_for_good() {
     let (fake, _kv, named) = setup().await;
     let lock = take(&named).await;
