@@ -20,7 +20,7 @@ const POSITIONS_MAX: usize = 10_000;
 const RESULT_RETENTION_MS: u64 = 600_000;
 
 /// Maximum results per shard, as on servers. Further writes get `OVERLOADED`.
-const RESULTS_MAX: usize = 200_000;
+const RESULTS_MAX: usize = 600_000;
 
 /// Retry delay of that error.
 const RETRY_AFTER_MS: u64 = 1_000;

@@ -5,7 +5,7 @@ mod long {
 
     use coracle_proto::v1;
     use coracle_proto::v1::kv_service_client::KvServiceClient;
-    use coracle_raft::apply::dedup::{AGE_MS_MIN, RESULTS_MAX};
+    use coracle_raft::apply::dedup::{AGE_MS_MIN, RESULTS_MAX, SHARED_FACTOR};
     use coracle_server_base::clock::Clock;
     use futures_util::future::join_all;
     use tokio::time::sleep;
@@ -26,12 +26,12 @@ mod long {
                     v1::PutRequest { key: "k".into(), request_id: Some(id), ..Default::default() };
                 kv.clone().put(put).await.is_ok()
             };
-            let mut served = 0;
-            for first in (1..RESULTS_MAX / 2 + 1_000).step_by(200) {
+            let (mut served, share) = (0, RESULTS_MAX * SHARED_FACTOR / 2);
+            for first in (1..share + 1_000).step_by(200) {
                 let answers = join_all((first..first + 200).map(put)).await;
                 served += answers.into_iter().filter(|is_ok| *is_ok).count() as u64;
             }
-            assert_eq!(served, RESULTS_MAX / 2);
+            assert_eq!(served, share);
             other.put("k", "v").await.expect("a known client writes");
             new_client(cluster, "new").await.put("k", "v").await.expect("a new client writes");
 
@@ -41,9 +41,9 @@ mod long {
             };
             let detail = warning().expect("a warning");
             assert!(detail.contains("client 7 to the keyspace default"), "{detail}");
-            assert!(detail.contains("has not released 100000 results"), "{detail}");
+            assert!(detail.contains("has not released 300000 results"), "{detail}");
             sleep(Duration::from_millis(AGE_MS_MIN + 1_000)).await;
-            assert_eq!((warning(), put(RESULTS_MAX).await), (None, true));
+            assert_eq!((warning(), put(2 * share).await), (None, true));
         });
     }
 }

@@ -63,6 +63,9 @@ pub const RESULT_BYTES_MAX: u64 = 64 << 20;
 /// Client watermarks per group. Each is about the size of a result, and an application that creates
 /// a client per write leaves one per write. Enforced like [`RESULTS_MAX`], for new clients.
 pub const WATERMARKS_MAX: u64 = 200_000;
+/// Factor on these three limits once the table is shared. A small cluster then has one shard, which
+/// must hold the results of three. Changing it needs a new command format too.
+pub const SHARED_FACTOR: u64 = 3;
 /// Dedup state that an absorbed group may have. It is copied in one batch, which blocks the
 /// absorbing group's reads. A quarter of the limits, so it fits if that group uses at most three
 /// quarters.
@@ -102,7 +105,8 @@ const FORMAT_SHARED: u8 = 2;
 /// The age index value of a plain result, shared to save an allocation per write.
 static PLAIN_AGE: [u8; 9] = encode_age(RESULT_OVERHEAD_BYTES + PLAIN_RESULT_BYTES as u64);
 
-/// The limits as values, so that tests can lower them. Every group uses [`Bounds::DEFAULT`].
+/// The limits as values, so that tests can lower them. Every group has [`Bounds::DEFAULT`], which
+/// alone grows by [`SHARED_FACTOR`].
 #[doc(hidden)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
@@ -348,20 +352,32 @@ impl Dedup {
         self.put_result(batch, (id.client, id.sequence, id.created_ms), result)
     }
 
+    /// Returns the limits that apply now.
+    fn bounds(&self) -> Bounds {
+        let grows = self.shares.is_some() && self.bounds == Bounds::DEFAULT;
+        let factor = if grows { SHARED_FACTOR } else { 1 };
+        Bounds {
+            results: self.bounds.results * factor,
+            result_bytes: self.bounds.result_bytes * factor,
+            watermarks: self.bounds.watermarks * factor,
+        }
+    }
+
     /// Returns whether there is no space for a new result or, for a new client, its watermark.
     fn is_full(&self, new_client: bool) -> bool {
-        self.results >= self.bounds.results
-            || self.result_bytes >= self.bounds.result_bytes
-            || (new_client && self.watermarks >= self.bounds.watermarks)
+        self.results >= self.bounds().results
+            || self.result_bytes >= self.bounds().result_bytes
+            || (new_client && self.watermarks >= self.bounds().watermarks)
     }
 
     fn is_half_full(&self) -> bool {
-        self.results >= self.bounds.results / 2 || self.result_bytes >= self.bounds.result_bytes / 2
+        self.results >= self.bounds().results / 2
+            || self.result_bytes >= self.bounds().result_bytes / 2
     }
 
     fn is_nearly_full(&self) -> bool {
-        self.results >= self.bounds.results / 10 * 9
-            || self.result_bytes >= self.bounds.result_bytes / 10 * 9
+        self.results >= self.bounds().results / 10 * 9
+            || self.result_bytes >= self.bounds().result_bytes / 10 * 9
     }
 
     /// Returns whether the client has as many unreleased results as the table has room left. The
@@ -373,8 +389,8 @@ impl Dedup {
         let Some(watermark) = self.watermark(batch, id.client)? else {
             return Ok(false);
         };
-        let has_room = self.results + watermark.share.results < self.bounds.results
-            && self.result_bytes + watermark.share.bytes < self.bounds.result_bytes
+        let has_room = self.results + watermark.share.results < self.bounds().results
+            && self.result_bytes + watermark.share.bytes < self.bounds().result_bytes
             && (watermark.share.results < shares::SMALL_SHARE || !self.is_nearly_full());
         // With released results left, this write has just dropped many more than it adds.
         if has_room || watermark.dropped_below < watermark.lowest_unanswered {
