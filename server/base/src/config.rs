@@ -26,7 +26,7 @@ use std::time::Duration;
 use coracle_backup::BucketUrl;
 use coracle_storage_env::Fs;
 
-pub use cpu::{CpuWaits, cpu_limit_millicores, cpu_time, cpu_waits};
+pub use cpu::{CpuTotals, CpuWaits, cpu_limit_millicores, cpu_time, cpu_totals, cpu_waits};
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use key_file::read_storage_key;
 pub use memory::{machine_memory_bytes, memory_bytes, resident_bytes};

@@ -26,6 +26,17 @@ pub struct Rates {
     pub writes: u64,
 }
 
+/// The keys that a replica has served so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Keys read.
+    pub reads: u64,
+    /// Keys written or deleted.
+    pub writes: u64,
+    /// See [`Loads::count_batched`].
+    pub batched: u64,
+}
+
 /// Load counters of all local replicas.
 #[derive(Debug, Default)]
 pub struct Loads {
@@ -36,6 +47,7 @@ pub struct Loads {
 struct Load {
     reads: AtomicU64,
     writes: AtomicU64,
+    batched: AtomicU64,
     last: Mutex<RateSample>,
 }
 
@@ -55,11 +67,24 @@ impl Loads {
 
     /// Counts keys read from and written through the local replica of `shard`.
     pub fn count(&self, shard: ShardId, reads: u64, writes: u64) {
-        let existing = self.shards.read().get(&shard).cloned();
-        let load =
-            existing.unwrap_or_else(|| self.shards.write().entry(shard).or_default().clone());
+        let load = self.of(shard);
         load.reads.fetch_add(reads, Ordering::Relaxed);
         load.writes.fetch_add(writes, Ordering::Relaxed);
+    }
+
+    /// Counts the keys of a batch whose home is in `shard`, and which takes two phases if its
+    /// entities are in several shards. [`Loads::count`] counts them too.
+    pub fn count_batched(&self, shard: ShardId, keys: u64) {
+        self.of(shard).batched.fetch_add(keys, Ordering::Relaxed);
+    }
+
+    /// Returns the keys that the local replica of `shard` has served so far.
+    pub fn counts(&self, shard: ShardId) -> Counts {
+        self.shards.read().get(&shard).map_or(Counts::default(), |load| Counts {
+            reads: load.reads.load(Ordering::Relaxed),
+            writes: load.writes.load(Ordering::Relaxed),
+            batched: load.batched.load(Ordering::Relaxed),
+        })
     }
 
     /// Returns the recent rates of the local replica of `shard`.
@@ -82,12 +107,18 @@ impl Loads {
             self.shards.write().retain(|shard, _| is_local(*shard));
         }
     }
+
+    fn of(&self, shard: ShardId) -> Arc<Load> {
+        let existing = self.shards.read().get(&shard).cloned();
+        existing.unwrap_or_else(|| self.shards.write().entry(shard).or_default().clone())
+    }
 }
 
 impl Default for Load {
     fn default() -> Self {
         let last = RateSample { at: Instant::now(), reads: 0, writes: 0, rates: (0.0, 0.0) };
-        Self { reads: AtomicU64::new(0), writes: AtomicU64::new(0), last: Mutex::new(last) }
+        let (reads, writes, batched) = Default::default();
+        Self { reads, writes, batched, last: Mutex::new(last) }
     }
 }
 

@@ -38,6 +38,7 @@ mod keyspace_settings;
 mod parts;
 mod publisher;
 mod work;
+mod usage;
 mod reporter;
 mod agent;
 mod nodes;

@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1;
 use coracle_raft::host::Host;
+use coracle_server_base::config::CpuTotals;
 use coracle_server_base::load::Loads;
 use coracle_server_base::shard_map::MapCache;
 
@@ -72,6 +73,11 @@ impl ControlPlane {
     /// Makes the node report its processor use beside its busy replicas. Later calls have no effect.
     pub fn report_vitals(&self, read: Box<dyn Fn() -> v1::NodeVitals + Send + Sync>) {
         self.nodes.local.reporter.vitals.get_or_init(|| read);
+    }
+
+    /// Makes the node report how much room its processors have. Later calls have no effect.
+    pub fn report_usage(&self, read: Box<dyn Fn() -> Option<CpuTotals> + Send + Sync>) {
+        self.nodes.local.reporter.cpu.get_or_init(|| read);
     }
 
     /// Makes the node report its slot. Later calls have no effect.

@@ -10,6 +10,7 @@ use coracle_raft::group::{Agreement, Group};
 use coracle_raft::host::{Host, ReplicaCondition};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
+use coracle_server_base::config::CpuTotals;
 use coracle_server_base::load::Loads;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::observed::{REGION_ROUND_TRIP_MAX, contact_age};
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 
 use super::interfaces::{IdentityStore, PeerCommands};
 use super::parts::ControlParts;
+use super::usage::{Totals, UsageMeter};
 use super::work::WorkMeter;
 
 /// What a node with a slot adds to its reports.
@@ -45,7 +47,9 @@ pub(crate) struct Reporter {
     disk_reserve: u64,
     pub(super) slot: OnceLock<SlotReport>,
     pub(super) vitals: OnceLock<Box<dyn Fn() -> v1::NodeVitals + Send + Sync>>,
+    pub(super) cpu: OnceLock<Box<dyn Fn() -> Option<CpuTotals> + Send + Sync>>,
     work: Mutex<WorkMeter>,
+    usage: Mutex<UsageMeter>,
     known_since: Mutex<KnownSince>,
 }
 
@@ -76,7 +80,9 @@ impl Reporter {
             disk_reserve: parts.disk_reserve,
             slot: OnceLock::new(),
             vitals: OnceLock::new(),
+            cpu: OnceLock::new(),
             work: Mutex::default(),
+            usage: Mutex::default(),
             known_since: Mutex::default(),
         }
     }
@@ -101,6 +107,7 @@ impl Reporter {
             cpu_permille: self.slot.get().and_then(|it| (it.cpu_permille)()),
             cores: self.commands.local_node().cores,
             work: self.work(),
+            usage: self.usage(),
             far_from_region: map.as_deref().is_some_and(|map| self.is_far_from_region(map)),
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
@@ -139,6 +146,16 @@ impl Reporter {
             || self.host.groups().iter().map(|it| (it.shard().0, it.apply_time())).collect();
         let vitals = || self.vitals.get().map(|read| read());
         self.work.lock().read(totals, vitals, Instant::now())
+    }
+
+    fn usage(&self) -> Option<peer::ProcessorUsage> {
+        let of_group =
+            |it: &Arc<Group>| (it.shard().0, (self.loads.counts(it.shard()), it.apply_time()));
+        let totals = || {
+            let cpu = self.cpu.get()?()?;
+            Some(Totals { cpu, replicas: self.host.groups().iter().map(of_group).collect() })
+        };
+        self.usage.lock().read(totals, Instant::now())
     }
 
     /// Returns the statuses of running replicas and of those that should run here but do not. With
@@ -251,6 +268,7 @@ pub(crate) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
             lag_entries: lag.entries,
             lag_ms: ms(lag.age),
             heard_ms: if is_leader { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
+            snapshot_bytes: group.snapshot_bytes_of(id),
         })
     };
     lags.into_iter().filter_map(to_status).collect()

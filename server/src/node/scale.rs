@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use coracle_proto::v1;
+use coracle_server_base::config::cpu_totals;
 use coracle_server_control::{ControlPlane, Controller, SlotReport};
 use coracle_server_diagnosis::Problem;
 
@@ -13,6 +14,8 @@ use super::context::NodeContext;
 pub(super) fn report_use(ctx: &NodeContext, control: &ControlPlane) {
     let vitals = ctx.vitals.clone();
     control.report_vitals(Box::new(move || vitals.report()));
+    let (fs, lateness) = (ctx.parts.fs.clone(), ctx.lateness.clone());
+    control.report_usage(Box::new(move || cpu_totals(&*fs, lateness.total())));
     let node = ctx.parts.config.node.clone();
     let Some(slot) = node.slot else { return };
     let (vitals, fs) = (ctx.vitals.clone(), ctx.parts.fs.clone());

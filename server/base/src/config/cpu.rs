@@ -1,11 +1,13 @@
-//! Reads the processor time that the process has used, the cores that it may use, and how long it
-//! has waited for them.
+//! Reads the processor time that the process has used, the cores that it may use, how long it has
+//! waited for them, and how long they were idle.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_storage_env::Fs;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::runtime::Handle;
 
 use super::memory::read;
 
@@ -38,6 +40,63 @@ pub fn cpu_waits(fs: &dyn Fs) -> CpuWaits {
     waits(|path| read(fs, Path::new(path)))
 }
 
+/// What the process and its cores have done so far. Only the difference of two readings has a
+/// meaning, except in the limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CpuTotals {
+    /// See [`cpu_time`].
+    pub used: Duration,
+    /// Mean time for which each async thread has had tasks, even if it was not running.
+    pub occupied: Duration,
+    /// Time in which the node was paused.
+    pub paused: Duration,
+    /// The waits of its cgroup.
+    pub waits: CpuWaits,
+    /// Ticks in which the cores that it may run on were idle.
+    pub idle_ticks: u64,
+    /// All ticks of those cores; 0 in a sandbox that counts none.
+    pub all_ticks: u64,
+    /// The number of those cores.
+    pub cores: u64,
+    /// See [`cpu_limit_millicores`].
+    pub limit_millicores: u64,
+}
+
+/// Reads the totals, of which the caller knows `paused`. Returns `None` unless `fs` is the real
+/// file system, and the caller runs on the node's runtime.
+pub fn cpu_totals(fs: &dyn Fs, paused: Duration) -> Option<CpuTotals> {
+    let (used, runtime) = (cpu_time(fs)?, Handle::try_current().ok()?.metrics());
+    let read = |path: &str| read(fs, Path::new(path));
+    let threads = runtime.num_workers();
+    let occupied: Duration = (0..threads).map(|at| runtime.worker_total_busy_duration(at)).sum();
+    let cores = allowed_cores(&read("/proc/self/status")?)?;
+    let (idle_ticks, all_ticks) = ticks(&read("/proc/stat").unwrap_or_default(), &cores);
+    Some(CpuTotals {
+        used,
+        occupied: occupied / threads as u32,
+        paused,
+        waits: waits(read),
+        idle_ticks,
+        all_ticks,
+        cores: cores.len() as u64,
+        limit_millicores: limit_millicores(read)?,
+    })
+}
+
+/// Sums the idle ticks and all ticks of `cores`, from lines such as `cpu3 9 0 4 70 1 0 0 0 0 0`.
+fn ticks(stat: &str, cores: &BTreeSet<usize>) -> (u64, u64) {
+    let of_line = |line: &str| {
+        let (core, counts) = line.strip_prefix("cpu")?.split_once(' ')?;
+        let counts: Vec<u64> = counts.split(' ').map_while(|count| count.parse().ok()).collect();
+        // The fifth count is idle time too, in which a task waited for a disk. Those after the
+        // eighth repeat earlier ones.
+        let counts =
+            counts.get(..8).filter(|_| core.parse().is_ok_and(|it| cores.contains(&it)))?;
+        Some((counts[3] + counts[4], counts.iter().sum::<u64>()))
+    };
+    stat.lines().filter_map(of_line).fold((0, 0), |sum, core| (sum.0 + core.0, sum.1 + core.1))
+}
+
 /// Takes the innermost cgroup that has each figure, since the quota may be an ancestor's.
 fn waits(read: impl Fn(&str) -> Option<String>) -> CpuWaits {
     let dirs = cgroup_dirs(&read);
@@ -61,7 +120,7 @@ fn waits(read: impl Fn(&str) -> Option<String>) -> CpuWaits {
 
 /// Takes the lowest limit, including those of the cgroup's ancestors.
 fn limit_millicores(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let allowed = allowed_cores(&read("/proc/self/status")?)? * 1_000;
+    let allowed = allowed_cores(&read("/proc/self/status")?)?.len() as u64 * 1_000;
     let of_v2 = |dir: &str| {
         let text = read(&format!("{dir}/cpu.max"))?;
         let (quota, period) = text.split_once(' ')?;
@@ -95,10 +154,11 @@ fn cgroup_dirs(read: impl Fn(&str) -> Option<String>) -> Vec<String> {
 }
 
 /// `Cpus_allowed: ff,ffffffff`, a mask.
-fn allowed_cores(status: &str) -> Option<u64> {
+fn allowed_cores(status: &str) -> Option<BTreeSet<usize>> {
     let mask = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed:"))?;
-    let digits = mask.chars().filter_map(|digit| digit.to_digit(16));
-    Some(digits.map(|digit| u64::from(digit.count_ones())).sum())
+    let digits = mask.chars().rev().filter_map(|digit| digit.to_digit(16));
+    let bits = digits.flat_map(|digit| (0..4).map(move |bit| (digit >> bit) & 1 == 1));
+    Some(bits.enumerate().filter(|(_, is_set)| *is_set).map(|(core, _)| core).collect())
 }
 
 /// A quota of `max` or `-1` means unlimited.
@@ -150,6 +210,15 @@ mod tests {
         let pressure = Duration::from_millis(7);
         assert_eq!(waits(read), CpuWaits { periods: 40, throttled_periods: 30, pressure });
         assert_eq!(waits(|_| None), CpuWaits::default());
+    }
+
+    #[test]
+    fn only_the_allowed_cores_count_as_idle() {
+        let cores = allowed_cores("Cpus_allowed:\t1,00000002\n").unwrap();
+        assert_eq!(cores, BTreeSet::from([1, 32]));
+        let stat = "cpu  99 0 0 999 0 0 0 0 0 0\ncpu0 0 0 0 900 0 0 0 0 0 0\n\
+                    cpu1 50 1 9 30 5 0 2 3 40 0\ncpu32 7 0";
+        assert_eq!(ticks(stat, &cores), (35, 100), "the last line is cut off");
     }
 
     #[test]
