@@ -295,7 +295,8 @@ impl<'a> LeaderLoads<'a> {
         let mut best: Option<Reassignment> = None;
         let mut consider = |to: &[(usize, usize)]| {
             let delta = self.cost_delta(to);
-            if delta < best.as_ref().map_or(0, |best| best.delta) {
+            // A chain that gains no more than one transfer would cost a further election.
+            if (delta, to.len()) < best.as_ref().map_or((0, 0), |it| (it.delta, it.to.len())) {
                 best = Some(Reassignment { delta, to: to.to_vec() });
             }
         };
