@@ -34,8 +34,10 @@ fn default_cluster_of_three_grows_to_six_that_all_lead() {
         }
         let admin = cluster.client("operator").connect_lazy().expect("a client").admin();
         let made = admin.init(Init { nodes: 3, ..Init::default() }).await.expect("a cluster");
-        assert_eq!(made.shards, 3);
-        until_all_lead(cluster, 3, 3).await;
+        assert_eq!(made.shards, 1);
+        // The splits for the nodes would have begun after two minutes.
+        sleep(Duration::from_secs(150)).await;
+        assert_eq!(admin.map().await.expect("a map").shards.len(), 2, "with the meta group");
         for at in 3..6 {
             cluster.boot(at).await.expect("the node starts");
         }

@@ -432,6 +432,7 @@ fn first_map(
         nodes: nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect(),
         rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
         has_default_shards,
+        replicas,
         ..Default::default()
     };
     let shards = match options.shards {
@@ -474,7 +475,6 @@ fn first_map(
         epoch: 1,
         shards: shards.collect(),
         keyspaces: vec![default_keyspace(options.closed || options.standby_of.is_some())],
-        replicas,
         continues: options.continues.as_ref().map(ClusterId::to_string).unwrap_or_default(),
         active_version: formats::from_wire(known_by_all.unwrap_or(0)),
         ..map
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_leads_as_many_default_shards_whatever_its_cores() {
+    fn default_shards_follow_the_nodes_whatever_their_cores() {
         let leaders = |cores: &[u32], shards| {
             let nodes = cores.iter().map(|&cores| peer::KnownNode { cores, ..Default::default() });
             let options = InitOptions { shards, ..InitOptions::default() };
@@ -601,10 +601,11 @@ mod tests {
             leaders.sort_unstable();
             (leaders, map.has_default_shards)
         };
-        assert_eq!(leaders(&[2; 3], 0), (vec![1, 2, 3], true));
-        assert_eq!(leaders(&[16; 3], 0), (vec![1, 2, 3], true));
+        for cores in [&[2][..], &[2; 3], &[16; 3]] {
+            let (leaders, is_default) = leaders(cores, 0);
+            assert_eq!((leaders.len(), is_default), (1, true), "{cores:?}");
+        }
         assert_eq!(leaders(&[2; 4], 0), (vec![1, 1, 2, 2, 3, 3, 4, 4], true));
-        assert_eq!(leaders(&[2], 0), (vec![1, 1, 1], true));
         assert!(!leaders(&[2; 3], 3).1, "a requested count is no default");
     }
 

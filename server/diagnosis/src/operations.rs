@@ -89,6 +89,12 @@ fn stalled(view: &View<'_>) -> Option<Draft> {
                  several. If it is a queue, coracle queue ls shows its backlog",
             )
             .severity(Severity::Info),
+        None if causes.contains(&StallCause::NoGain) => draft
+            .advice(
+                "for a higher peak, give the nodes more cores, or keep each batch within one \
+                 entity. To split anyway: coracle shard split",
+            )
+            .severity(Severity::Info),
         // A small cluster, or a shard that cannot split, may be just what its operator wants.
         None => draft.advice(advice).severity(Severity::Info),
     })

@@ -19,5 +19,6 @@ pub mod reshape;
 pub mod merge_step;
 pub mod reshape_step;
 pub mod reshape_records;
+mod spread;
 pub mod auto_split;
 pub mod auto_merge;

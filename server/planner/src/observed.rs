@@ -98,6 +98,8 @@ pub struct ObservedState {
     pub cores: BTreeMap<u64, u32>,
     /// Recent work of each node that has busy replicas.
     pub work: BTreeMap<u64, peer::NodeWork>,
+    /// Use of each node's processors in the last seconds. Releases up to 0.6 report none.
+    pub usage: BTreeMap<u64, peer::ProcessorUsage>,
     /// Nodes whose free disk space is below the reserve.
     pub full: BTreeSet<u64>,
     /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
@@ -199,18 +201,10 @@ impl ObservedState {
         self.reported_at.insert(node, now);
         self.starting.remove(&node);
         self.scale.slots.extend(report.slot.map(|slot| (node, slot)));
-        self.scale.cpu.extend(report.cpu_permille.map(|cpu| (node, cpu)));
-        match report.cores {
-            0 => self.cores.remove(&node),
-            cores => self.cores.insert(node, cores),
-        };
+        self.note_processors(node, report);
         match report.far_from_region {
             true => self.far.insert(node),
             false => self.far.remove(&node),
-        };
-        match &report.work {
-            None => self.work.remove(&node),
-            Some(work) => self.work.insert(node, work.clone()),
         };
         for contact in &report.heard {
             let at = now.checked_sub(Duration::from_millis(contact.silent_ms)).unwrap_or(now);
@@ -270,6 +264,22 @@ impl ObservedState {
         led_terms
     }
 
+    fn note_processors(&mut self, node: u64, report: &peer::NodeReport) {
+        self.scale.cpu.extend(report.cpu_permille.map(|cpu| (node, cpu)));
+        match report.cores {
+            0 => self.cores.remove(&node),
+            cores => self.cores.insert(node, cores),
+        };
+        match &report.work {
+            None => self.work.remove(&node),
+            Some(work) => self.work.insert(node, work.clone()),
+        };
+        match &report.usage {
+            None => self.usage.remove(&node),
+            Some(usage) => self.usage.insert(node, usage.clone()),
+        };
+    }
+
     /// Notes what follows from the records, once the unreachable nodes are known.
     pub fn note_records(&mut self, records: &RecordSet, now: Instant, now_ms: u64) {
         let operations = &records.operations;
@@ -291,7 +301,7 @@ impl ObservedState {
         self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.balancing_off,
-            split_bytes: size::split_bytes(records, rings::DEFAULT),
+            split_bytes: size::split_bytes(records, rings::DEFAULT, self),
             split_load: operations.split_load(),
         };
     }
@@ -306,6 +316,7 @@ impl ObservedState {
         self.disks.retain(|node, _| is_node(node));
         self.cores.retain(|node, _| is_node(node));
         self.work.retain(|node, _| is_node(node));
+        self.usage.retain(|node, _| is_node(node));
         self.scale.slots.retain(|node, _| is_node(node));
         self.scale.cpu.retain(|node, _| is_node(node));
         // An unreachable node takes no replicas anyway, and reports its disk when it returns.

@@ -205,7 +205,8 @@ impl BaseView {
 
 /// Formats the command that creates an empty cluster or ring like the base's.
 fn init_command(manifest: &Manifest) -> String {
-    let shape = format!("{} --voters {}", shards_flag(manifest.arcs.len()), manifest.replicas);
+    let shards = shards_flag(manifest.arcs.len(), manifest.nodes <= manifest.replicas);
+    let shape = format!("{shards} --voters {}", manifest.replicas);
     let layout = match &manifest.ring {
         Some(ring) if ring.name != DEFAULT_RING => {
             return rings::create_command(&ring.name, &ring.regions) + &shape;
@@ -218,9 +219,11 @@ fn init_command(manifest: &Manifest) -> String {
 }
 
 /// Returns the flag that gives a new cluster the old one's shards. It is empty for a number that
-/// may be a small cluster's default, because with the flag it would never follow the nodes.
-pub(super) fn shards_flag(shards: usize) -> String {
+/// may be a small cluster's default, because with the flag it would never follow the nodes or the
+/// load. Fewer than three are a default only if `all_nodes_vote`.
+pub(super) fn shards_flag(shards: usize, all_nodes_vote: bool) -> String {
     match shards {
+        1..3 if all_nodes_vote => String::new(),
         3..16 => String::new(),
         _ => format!(" --shards {}", shards.min(SHARDS_MAX)),
     }

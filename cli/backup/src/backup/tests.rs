@@ -394,7 +394,9 @@ async fn a_drill_does_not_hide_the_cluster_that_it_claims_to_continue() {
 
 #[test]
 fn show_leaves_a_small_default_number_of_shards_to_the_new_cluster() {
-    assert_eq!([2, 3, 15, 16].map(show::shards_flag), [" --shards 2", "", "", " --shards 16"]);
+    let flags = |all_nodes_vote| [1, 3, 15, 16].map(|it| show::shards_flag(it, all_nodes_vote));
+    assert_eq!(flags(false), [" --shards 1", "", "", " --shards 16"]);
+    assert_eq!(flags(true), ["", "", "", " --shards 16"]);
 }
 
 #[tokio::test]

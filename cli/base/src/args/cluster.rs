@@ -398,8 +398,7 @@ pub struct BalancerArgs {
     /// Shard size that triggers a split when automatic balancing is on
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     pub split_size: Option<u64>,
-    /// Keys read and written per second that trigger a split, if sustained for a minute and well
-    /// above the mean of all shards
+    /// Keys read and written per second from which a shard may split for its load
     #[arg(long, value_name = "KEYS", value_parser = clap::value_parser!(u64).range(1..))]
     pub split_load: Option<u64>,
     /// Pause between splits or merges on a node, at most 10s

@@ -26,7 +26,7 @@ pub enum Ring {
         /// Its layout.
         #[command(flatten)]
         layout: LayoutArgs,
-        /// Number of shards (default: by the number of its nodes)
+        /// Number of shards (default: by the number of its nodes, and later by the load)
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         shards: Option<u32>,
         /// Only show the plan

@@ -89,7 +89,7 @@ pub struct Init {
     /// Wait until this many nodes are discovered
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub nodes: u32,
-    /// Number of shards (default: by the number of nodes)
+    /// Number of shards (default: by the number of nodes, and later by the load)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub shards: u32,
     /// The layout of the ring `default`.

@@ -46,13 +46,13 @@ impl Controller {
                 Ok(points) => points,
                 Err(why) => return splits.not_sampled(shard.id, &why, Instant::now()),
             };
-            if by == SplitBy::Size {
-                let mut observed = self.observed.lock();
-                if !auto_split::confirm_size(records, &mut observed, (shard.id, &points), now) {
-                    return;
-                }
+            let mut observed = self.observed.lock();
+            if by == SplitBy::Size
+                && !auto_split::confirm_size(records, &mut observed, (shard.id, &points), now)
+            {
+                return;
             }
-            auto_split::split_point(&shard, &points, by)
+            auto_split::automatic_point(records, &observed, (&shard, &points), by)
         };
         let started = match at {
             Err(why) => Err(why),

@@ -205,6 +205,7 @@ fn the_cause_weighs_a_stall_whatever_the_words() {
     for (cause, reason, severity, advice) in [
         (StallCause::DiskSpace, "reworded", Severity::Warning, "adding a node"),
         (StallCause::OneEntity, "reworded", Severity::Info, "more nodes do not help"),
+        (StallCause::NoGain, "reworded", Severity::Info, "more cores"),
         (StallCause::Other, "no voters in region disko", Severity::Info, "adding a node"),
     ] {
         let mut snapshot = cluster(3);

@@ -154,8 +154,12 @@ fn small_pairs(
     let has_space = |shard: &v1::Shard| {
         shard.replicas.iter().all(|replica| !observed.full.contains(&replica.node))
     };
+    // The imports of a restore or a standby are no load, but can be the reason for a split.
+    let busy = observed.work.values().flat_map(|work| &work.replicas);
+    let busy: BTreeSet<u64> = busy.map(|replica| replica.shard).collect();
+    let may_merge = |shard: &v1::Shard| has_space(shard) && !busy.contains(&shard.id);
     let pairs = shards.windows(2).filter(|pair| {
-        are_neighbours(pair[0], pair[1]) && has_space(pair[0]) && has_space(pair[1])
+        are_neighbours(pair[0], pair[1]) && may_merge(pair[0]) && may_merge(pair[1])
     });
     let combined = pairs.filter_map(|pair| {
         let (left, right) = (pair[0].id, pair[1].id);

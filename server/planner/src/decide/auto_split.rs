@@ -1,6 +1,7 @@
 //! Chooses large or persistently hot shards for automatic splits, and their split points.
 //!
 //! A shard is hot if it has far more load than the others, or if its own serial work limits it.
+//! In a ring with few shards, `spread` finds a hot one within seconds.
 //! One that is hot because of a single key or entity is left alone: no split would help.
 
 use std::cmp::Reverse;
@@ -12,6 +13,7 @@ use coracle_proto::{peer, rings, v1};
 use tokio::time::Instant;
 use v1::{SplitBy, StallCause};
 
+use super::spread::{self, APPLYING_MIN, Strain};
 use super::{reshape, shard_count};
 use crate::observed::ObservedState;
 use crate::obstacle::Obstacle;
@@ -33,6 +35,8 @@ const UNSETTLED_MAX_PERCENT: u64 = 10;
 const CLEANUP_BYTES_MAX: u64 = 64 << 20;
 /// Time for which a shard must be hot before it is split.
 const HOT_FOR: Duration = Duration::from_secs(60);
+/// The same for a strain that no transfer can relieve: three checks, each with new measurements.
+const STRAINED_FOR: Duration = Duration::from_secs(4);
 /// Backoff after a shard could not be split.
 const BACKOFF: Duration = Duration::from_secs(300);
 /// Backoff after its leader gave no sample, as during an election.
@@ -44,9 +48,6 @@ const HOT_FACTOR: u64 = 2;
 const DEFAULT_HOT_PERCENT: u128 = 150;
 /// Load that a hot shard's leader node must exceed, in percent of the mean node load.
 const OVERLOAD_PERCENT: u64 = 120;
-/// Share of the time in thousandths from which applying entries limits a group. The rest of its
-/// serial work comes on top.
-const APPLYING_MIN: u64 = 500;
 /// Least processor time of a node, in percent of the time for which its replicas apply. Applying
 /// is well below two thirds of a node's work, so with less they wait for a disk or a processor.
 const USED_MIN_PERCENT: u64 = 150;
@@ -57,6 +58,8 @@ const USED_MAX_PERCENT: u64 = 75;
 const WAITING_MAX: u64 = 100;
 /// Thousandths in one core.
 const CORE: u64 = 1_000;
+/// Half of a shard, in thousandths.
+const HALF: u64 = 500;
 /// Maximum percentage of the load on either side of a load-based split.
 const PART_MAX_PERCENT: u128 = 80;
 
@@ -66,6 +69,8 @@ pub struct AutoSplit {
     checked_at: Option<Instant>,
     /// Time at which each hot shard became hot.
     hot_since: BTreeMap<u64, Instant>,
+    /// Time at which each strain began, and what withholds its split.
+    strains: BTreeMap<Strain, (Instant, Option<Obstacle>)>,
     /// Why each shard's last split did not start, and the time of its next try.
     refused: BTreeMap<u64, (Obstacle, Instant)>,
 }
@@ -93,7 +98,26 @@ impl AutoSplit {
         }
         let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
         self.refused.retain(|shard, (_, at)| is_shard(shard) && now < *at);
+        // A strain begins anew after a backoff, so that splits for size or nodes get their turn.
+        let strains = ids.clone().flat_map(|ring| spread::strains(records, ring, observed));
+        let strains = strains.filter(|(strain, _)| !self.refused.contains_key(&strain.shard));
+        let strains = strains.map(|(strain, obstacle)| {
+            let before = self.strains.get(&strain);
+            let same = before.filter(|(_, earlier)| earlier.is_some() == obstacle.is_some());
+            (strain, (same.map_or(now, |(since, _)| *since), obstacle))
+        });
+        self.strains = strains.collect();
         ids.flat_map(|ring| self.next_in(records, ring, observed, now)).collect()
+    }
+
+    /// Returns the shards whose strain had lasted at the latest check, each with what withholds its
+    /// split.
+    fn lasting_strains(&self) -> impl Iterator<Item = (u64, Option<&Obstacle>)> {
+        let lasting = self.strains.iter().filter(|(strain, (since, _))| {
+            let wait = if strain.may_transfer { HOT_FOR } else { STRAINED_FOR };
+            self.checked_at.is_some_and(|at| at.duration_since(*since) >= wait)
+        });
+        lasting.map(|(strain, (_, obstacle))| (strain.shard, obstacle.as_ref()))
     }
 
     fn next_in(
@@ -112,7 +136,8 @@ impl AutoSplit {
         let shards: Vec<&v1::Shard> = rings::shards(&records.map, ring).filter(eligible).collect();
         let is_hot = |shard: &&v1::Shard| {
             let since = self.hot_since.get(&shard.id);
-            since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
+            (since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
+                || self.lasting_strains().any(|(id, why)| id == shard.id && why.is_none()))
                 && may_split(records, observed, shard)
         };
         let hottest = shards.iter().copied().filter(is_hot);
@@ -120,6 +145,7 @@ impl AutoSplit {
         // Splits by load run one at a time, so that the next decision sees their effect.
         if let Some(shard) = hottest.filter(|_| running.iter().all(|it| it.by() != SplitBy::Load)) {
             self.hot_since.remove(&shard.id);
+            self.strains.retain(|strain, _| strain.shard != shard.id);
             return vec![(shard.clone(), SplitBy::Load)];
         }
         let (mut due, mut by) = (largest(records, ring, observed, &shards), SplitBy::Size);
@@ -144,7 +170,9 @@ impl AutoSplit {
 
     /// Returns why each split candidate was not split.
     pub fn reasons(&self) -> BTreeMap<u64, Obstacle> {
-        self.refused.iter().map(|(shard, (why, _))| (*shard, why.clone())).collect()
+        let withheld = self.lasting_strains().filter_map(|(shard, why)| Some((shard, why?)));
+        let refused = self.refused.iter().map(|(shard, (why, _))| (*shard, why));
+        withheld.chain(refused).map(|(shard, why)| (shard, why.clone())).collect()
     }
 }
 
@@ -164,7 +192,10 @@ pub(super) fn balance_delay(
     if last.is_some_and(|it| it.state() != v1::OperationState::Done) {
         return None;
     }
-    let eligible = |it: &&v1::Shard| !observed.split_refusals.contains_key(&it.id);
+    // A split that is withheld for load still comes for size or nodes.
+    let eligible = |it: &&v1::Shard| {
+        observed.split_refusals.get(&it.id).is_none_or(|why| why.cause == StallCause::NoGain)
+    };
     let shards: Vec<&v1::Shard> = rings::shards(&records.map, ring).filter(eligible).collect();
     let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
     let total = records.groups_of(ring).map(|it| observed.size(it.id)).fold(0, u64::saturating_add);
@@ -175,7 +206,7 @@ pub(super) fn balance_delay(
     {
         return Some("the shards split for the new nodes first, once no more of them join");
     }
-    let limit = size::split_bytes(records, ring);
+    let limit = size::split_bytes(records, ring, observed);
     let is_unsettled =
         |shard: &&v1::Shard| observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id);
     let unsettled = shards.into_iter().filter(is_unsettled);
@@ -206,7 +237,7 @@ fn largest<'a>(
     observed: &ObservedState,
     candidates: &[&'a v1::Shard],
 ) -> Vec<&'a v1::Shard> {
-    let (limit, mut due) = (size::split_bytes(records, ring), candidates.to_vec());
+    let (limit, mut due) = (size::split_bytes(records, ring, observed), candidates.to_vec());
     due.retain(|shard| observed.size(shard.id) >= limit);
     due.sort_by_key(|shard| Reverse(observed.size(shard.id)));
     let running = records.splits_in(ring).into_iter();
@@ -255,7 +286,8 @@ pub(super) fn waiting_reason(
     ring: u64,
     observed: &ObservedState,
 ) -> Option<Obstacle> {
-    let (limit, shards) = (size::split_bytes(records, ring), rings::shards(&records.map, ring));
+    let (limit, shards) =
+        (size::split_bytes(records, ring, observed), rings::shards(&records.map, ring));
     shards.filter(|it| observed.size(it.id) >= limit).find_map(|shard| {
         let Obstacle { cause, text } = obstacle(records, observed, shard)?;
         Some(Obstacle::new(cause, format!("s{} waits to be split: {text}", shard.id)))
@@ -303,7 +335,8 @@ fn hot_shards(records: &RecordSet, ring: u64, observed: &ObservedState) -> Vec<u
 }
 
 /// Returns the shards whose leaders spend most of their time applying entries, on nodes that could
-/// do so for two halves at once. A number of shards that an operator chose stays.
+/// do so for two halves at once. A number of shards that an operator chose stays, and so does a
+/// shard whose batches would suffer.
 fn bottlenecks(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
     let mut shards = Vec::new();
     for (node, work) in &observed.work {
@@ -316,7 +349,10 @@ fn bottlenecks(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
                 && observed.leaders.get(&replica.shard) == Some(node)
                 // Below a quarter of this, the halves would merge again.
                 && observed.load(replica.shard) >= records.operations.split_load()
- && records.operations.shards_asked(rings::of_shard(&records.map, replica.shard)).is_default
+                && reshape::find(records, replica.shard).is_some_and(|shard| {
+                    records.operations.shards_asked(shard.ring).is_default
+                        && !spread::would_slow_batches(records, observed, shard)
+                })
         };
         shards.extend(work.replicas.iter().filter(is_limited).map(|replica| replica.shard));
     }
@@ -341,54 +377,75 @@ pub fn confirm_size(
     (shard, points): (u64, &peer::SplitPoints),
     now: Instant,
 ) -> bool {
-    let is_large = points.bytes >= size::split_bytes(records, rings::of_shard(&records.map, shard));
+    let ring = rings::of_shard(&records.map, shard);
+    let is_large = points.bytes >= size::split_bytes(records, ring, observed);
     if !is_large {
         observed.note_sample(shard, points.bytes, now);
     }
     is_large
 }
 
-/// Returns the split point, or why there is none.
+/// Returns the point of an automatic split, or why there is none.
+pub fn automatic_point(
+    records: &RecordSet,
+    observed: &ObservedState,
+    (shard, points): (&v1::Shard, &peer::SplitPoints),
+    by: SplitBy,
+) -> Result<u64, Obstacle> {
+    match spread::first_part(records, observed, shard).filter(|_| by == SplitBy::Load) {
+        None => split_point(shard, points, by),
+        Some(part) if spread::has_few_calls(records, observed, shard) => {
+            Ok(shard.start + shard_count::last_offset(shard) / 1_000 * part)
+        }
+        Some(part) => check_inside(shard, by_load(shard, &points.load, part)?),
+    }
+}
+
+/// Returns the point that halves a shard, or why there is none.
 pub fn split_point(
     shard: &v1::Shard,
     points: &peer::SplitPoints,
     by: SplitBy,
 ) -> Result<u64, Obstacle> {
     let at = match by {
-        SplitBy::Load => by_load(shard, &points.load)?,
+        SplitBy::Load => by_load(shard, &points.load, HALF)?,
         SplitBy::Size | SplitBy::Unspecified => points.by_size.ok_or_else(|| {
             let id = shard.id;
             let text = format!("s{id} holds too few keys to find its middle, or only one entity");
             Obstacle::new(StallCause::OneEntity, text)
         })?,
     };
+    check_inside(shard, at)
+}
+
+fn check_inside(shard: &v1::Shard, at: u64) -> Result<u64, Obstacle> {
     match reshape::is_inside(shard, at) {
         true => Ok(at),
         false => Err(Obstacle::other(format!("the arc of s{} has changed: try again", shard.id))),
     }
 }
 
-/// Returns the bucket boundary that best halves the load.
-fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, Obstacle> {
+/// Returns the bucket boundary that comes closest to having `part` thousandths of the load before it.
+fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket], part: u64) -> Result<u64, Obstacle> {
     let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
     let total: u128 = buckets.iter().map(load).sum();
     if total == 0 {
         return Err(Obstacle::other(format!("s{} has had no recent load", shard.id)));
     }
-    let mut before = 0;
+    let mut before: u128 = 0;
     let mut best: Option<(u128, u64)> = None;
     for bucket in buckets {
-        let larger = before.max(total - before);
-        let better = best.is_none_or(|(smallest, _)| larger < smallest);
-        if bucket.start > shard.start && better {
-            best = Some((larger, bucket.start));
+        let divides = before.max(total - before) * 100 <= total * PART_MAX_PERCENT;
+        let error = (before * 1_000).abs_diff(total * u128::from(part));
+        if bucket.start > shard.start && divides && best.is_none_or(|(least, _)| error < least) {
+            best = Some((error, bucket.start));
         }
         before += load(bucket);
     }
     let peak_percent = buckets.iter().map(load).max().unwrap_or(0) * 100 / total;
     match best {
-        Some((larger, at)) if larger * 100 <= total * PART_MAX_PERCENT => Ok(at),
-        _ => Err(Obstacle::new(
+        Some((_, at)) => Ok(at),
+        None => Err(Obstacle::new(
             StallCause::OneEntity,
             format!(
                 "{peak_percent} % of the load of s{} is on one narrow part of its arc: a split \

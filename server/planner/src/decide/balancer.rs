@@ -178,7 +178,12 @@ fn balance(
         let last = records.operations.list.iter().rev().find(|it| is_same(it));
         let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));
-        if transfers.is_empty() || !has_load || is_early {
+        // A split for load gains nothing until the halves have different leaders.
+        let since = records.operations.list.iter().rev().take_while(|it| !is_same(it));
+        let has_split = since.filter_map(|it| it.split.as_ref()).any(|split| {
+            split.by() == v1::SplitBy::Load && rings::of_shard(&records.map, split.shard) == ring
+        });
+        if transfers.is_empty() || !has_load || (is_early && !has_split) {
             return false;
         }
         // Earlier leader-only rebalances have nothing to undo and would crowd the history.
@@ -239,7 +244,7 @@ pub fn balancer_status(
         down_after_ms: operations.down_after_ms(),
         disk_fill_max: operations.disk_fill_max(),
         threshold: operations.threshold,
-        split_bytes: crate::size::split_bytes(records, rings::DEFAULT),
+        split_bytes: crate::size::split_bytes(records, rings::DEFAULT, observed),
         split_load: operations.split_load(),
         split_pause_ms: operations.split_pause_ms(),
     }

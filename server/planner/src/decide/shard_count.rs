@@ -1,8 +1,9 @@
-//! Decides how many shards a ring's nodes need, so that each of them leads some.
+//! Decides how many shards a ring's nodes need.
 //!
-//! Fewer shards have larger log entries, which make a write cheaper. So the default is the least
-//! number that occupies the nodes, whatever their cores: a shard that limits itself is split for its
-//! load. A number that an operator or an earlier release chose rises only from 16 on, by a rule of
+//! Fewer shards have larger log entries and fewer two-phase commits, which make a write cheaper. So
+//! the default is one shard while every node holds all data anyway, and `spread` splits that one
+//! for its load. With more nodes it is the least number that occupies them, whatever their cores.
+//! A number that an operator or an earlier release chose rises only from 16 on, by a rule of
 //! its own.
 
 use std::cmp::Reverse;
@@ -23,7 +24,7 @@ const PER_NODE: u64 = 4;
 /// Cores of a node for each of its default shards that automatic merges leave, up to [`PER_NODE`].
 /// Releases 0.4 and 0.5 split that far without recording it, and an upgrade must start no merges.
 const CORES_PER_KEPT_SHARD: u32 = 4;
-/// Fewest shards by default. A single node can then grow to three that lead equal arcs.
+/// Fewest shards by default with more nodes than voters. Up to release 0.6, every ring had as many.
 const DEFAULT_MIN: u64 = 3;
 /// Shards per node by default, with more than [`DEFAULT_MIN`] nodes. Splits leave arcs of two
 /// widths, so with one each, some nodes would lead twice as much as others.
@@ -45,7 +46,8 @@ pub fn for_new_cluster(map: &v1::ShardMap) -> u64 {
 
 /// Returns the default number of shards for a ring whose layout is in the map.
 pub(super) fn for_new_ring(map: &v1::ShardMap, ring: u64) -> u64 {
-    default_count(counted_nodes(map, ring, |_| false).len() as u64)
+    let (nodes, voters) = counted_nodes(map, ring, |_| false);
+    default_count(nodes.len() as u64, voters)
 }
 
 /// Returns the number of shards in the ring `default` if it may be a default that only the default's
@@ -60,17 +62,21 @@ pub fn possible_default(map: &v1::ShardMap) -> Option<u64> {
 pub(super) fn floor(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
     needed(records, ring, observed, REQUESTED_MIN, Spares::Counted, now)
         .max(records.operations.shards_asked(ring).requested)
-        .max(kept_for_cores(records, ring, observed, now))
+        .max(kept_on_upgrade(records, ring, observed, now))
 }
 
-/// Returns the default shards that merges leave for the cores of the smallest node.
-fn kept_for_cores(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
-    let operations = &records.operations;
-    let nodes =
+/// Returns the default shards that merges leave because an earlier release may have made them, for
+/// the nodes or for the cores of the smallest. None of those began with fewer than [`DEFAULT_MIN`].
+fn kept_on_upgrade(records: &RecordSet, ring: u64, observed: &ObservedState, now: Instant) -> u64 {
+    let (operations, asked) = (&records.operations, records.operations.shards_asked(ring));
+    if !asked.is_default || (1..DEFAULT_MIN).contains(&asked.requested) {
+        return 0;
+    }
+    let (nodes, _) =
         counted_nodes(&records.map, ring, |node| observed.is_node_lost(node, operations, now));
-    let cores = nodes.iter().filter_map(|node| observed.cores.get(node)).min();
-    let cores = cores.filter(|_| operations.shards_asked(ring).is_default).unwrap_or(&0);
-    nodes.len() as u64 * PER_NODE.min((cores / CORES_PER_KEPT_SHARD).into())
+    let cores = nodes.iter().filter_map(|node| observed.cores.get(node)).min().unwrap_or(&0);
+    let nodes = nodes.len() as u64;
+    count_to_occupy(nodes).max(nodes * PER_NODE.min((cores / CORES_PER_KEPT_SHARD).into()))
 }
 
 /// Returns the number of shards to which the cluster splits for its nodes; 0 if it does not.
@@ -108,7 +114,8 @@ fn needed(
     now: Instant,
 ) -> u64 {
     let (map, operations) = (&records.map, &records.operations);
-    let nodes = counted_nodes(map, ring, |node| observed.is_node_lost(node, operations, now));
+    let (nodes, voters) =
+        counted_nodes(map, ring, |node| observed.is_node_lost(node, operations, now));
     let unreachable = nodes.iter().filter(|node| observed.unreachable.contains_key(node));
     let ignored = match spares {
         Spares::Counted => 0,
@@ -117,7 +124,7 @@ fn needed(
     let nodes = nodes.len().saturating_sub(ignored) as u64;
     let asked = operations.shards_asked(ring);
     if asked.is_default {
-        return default_count(nodes);
+        return default_count(nodes, voters);
     }
     let follows = asked.requested >= REQUESTED_MIN;
     match follows && nodes * PER_NODE_ENOUGH > shards {
@@ -126,15 +133,25 @@ fn needed(
     }
 }
 
-/// Returns the default number of shards for a number of nodes.
-fn default_count(nodes: u64) -> u64 {
+/// Returns the default number of shards for nodes that share `voters` voters of each.
+fn default_count(nodes: u64, voters: u32) -> u64 {
+    if nodes <= u64::from(voters) { 1 } else { count_to_occupy(nodes) }
+}
+
+/// Returns the number of shards with which all nodes lead about as much.
+fn count_to_occupy(nodes: u64) -> u64 {
     let per_node = if nodes > DEFAULT_MIN { GROWN_PER_NODE } else { 1 };
     (nodes * per_node).clamp(DEFAULT_MIN, SHARDS_MAX as u64)
 }
 
-/// Returns the nodes that the shards follow. Under a layout, each region shares out its own
-/// replicas, so these are the nodes of the largest region with voters.
-fn counted_nodes(map: &v1::ShardMap, ring: u64, is_lost: impl Fn(&v1::Node) -> bool) -> Vec<u64> {
+/// Returns the nodes that the shards follow, and the voters that a shard has among them. Under a
+/// layout, each region shares out its own replicas, so these are the nodes of the largest region
+/// with voters.
+fn counted_nodes(
+    map: &v1::ShardMap,
+    ring: u64,
+    is_lost: impl Fn(&v1::Node) -> bool,
+) -> (Vec<u64>, u32) {
     let (layout, abroad) = (layout::of(map, ring), layout::nodes_abroad(map));
     let mut regions: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for node in &map.nodes {
@@ -150,7 +167,9 @@ fn counted_nodes(map: &v1::ShardMap, ring: u64, is_lost: impl Fn(&v1::Node) -> b
     // Of equally large regions, the one nearest to the home leads.
     let size =
         |(region, nodes): &(&str, Vec<u64>)| (nodes.len(), Reverse(layout::rank(layout, region)));
-    regions.into_iter().max_by_key(size).map(|(_, nodes)| nodes).unwrap_or_default()
+    let (region, nodes) = regions.into_iter().max_by_key(size).unwrap_or_default();
+    let share = layout.iter().find(|it| it.region == region);
+    (nodes, share.map_or_else(|| rings::voters(map, ring), |it| it.voters))
 }
 
 /// Raises the requested count after an operator's split, unless it is unknown.
@@ -161,11 +180,11 @@ pub(super) fn note_split(records: &mut RecordSet, ring: u64) {
 }
 
 /// Lowers the requested count after an operator's merge, but only to the shards that remain.
-/// With fewer than three shards left, the count stops following the nodes.
+/// With fewer than three left, the count stops following nodes that need more.
 pub(super) fn note_merge(records: &mut RecordSet, ring: u64) {
     let (present, mut asked) = (present(records, ring), records.operations.shards_asked(ring));
     asked.requested = asked.requested.min(present);
-    asked.is_default &= present >= DEFAULT_MIN;
+    asked.is_default &= present >= DEFAULT_MIN.min(for_new_ring(&records.map, ring));
     records.operations.ask_shards(asked);
 }
 
@@ -284,14 +303,16 @@ mod tests {
     #[test]
     fn the_default_follows_the_nodes_and_only_merges_heed_their_cores() {
         for (nodes, goal, floors) in
-            [(1, 3, [3, 3, 4]), (3, 3, [3, 6, 12]), (4, 8, [8, 8, 16]), (6, 12, [12, 12, 24])]
+            [(1, 1, [3, 3, 4]), (3, 1, [3, 6, 12]), (4, 8, [8, 8, 16]), (6, 12, [12, 12, 24])]
         {
             let bounds = [2, 8, 96].map(|cores| default_bounds(&vec![cores; nodes], |_| ()));
             assert_eq!(bounds, floors.map(|floor| (goal, floor)), "{nodes} nodes");
         }
-        assert_eq!(default_bounds(&[16, 7, 16], |_| ()), (3, 3), "the smallest node counts");
-        assert_eq!(default_bounds(&[8, 0, 8], |_| ()), (3, 6), "one runs release 0.3");
+        assert_eq!(default_bounds(&[16, 7, 16], |_| ()), (1, 3), "the smallest node counts");
+        assert_eq!(default_bounds(&[8, 0, 8], |_| ()), (1, 6), "one runs release 0.3");
         assert_eq!(default_bounds(&[0; 6], |_| ()), (12, 12));
+        assert_eq!(default_bounds(&[2; 5], |map| map.replicas = 5), (1, 10));
+        assert_eq!(default_bounds(&[2; 2], |map| map.replicas = 1), (3, 3));
     }
 
     #[test]
@@ -313,13 +334,13 @@ mod tests {
     fn a_small_count_that_suffices_for_the_nodes_may_be_the_default() {
         let of = |(shards, nodes)| possible_default(&cluster(shards, nodes).map);
         let clusters = [(3, 3), (12, 6), (2, 3), (8, 5), (16, 3)];
-        assert_eq!(clusters.map(of), [Some(3), Some(12), None, None, None]);
+        assert_eq!(clusters.map(of), [Some(3), Some(12), Some(2), None, None]);
     }
 
     #[test]
-    fn an_operators_merge_ends_the_default_only_below_three_shards() {
-        for (present, is_default) in [(3, true), (2, false)] {
-            let mut records = cluster(present, 3);
+    fn an_operators_merge_ends_the_default_only_below_three_shards_that_the_nodes_need() {
+        for (present, nodes, is_default) in [(3, 4, true), (2, 4, false), (1, 3, true)] {
+            let mut records = cluster(present, nodes);
             (records.operations.shards_requested, records.operations.has_default_shards) =
                 (4, true);
             note_merge(&mut records, 0);

@@ -110,7 +110,7 @@ impl Model {
 
     /// Returns whether no operation runs, no shard has the split size, and the bytes are even.
     pub(super) fn is_at_rest(&self) -> bool {
-        let (used, limit) = (self.used(), size::split_bytes(&self.records, 0));
+        let (used, limit) = (self.used(), size::split_bytes(&self.records, 0, &self.observed));
         let nodes = self.records.map.nodes.iter();
         let nodes = nodes.filter(|node| node.state() == v1::NodeState::Active).count() as u64;
         self.records.operations.active().next().is_none()

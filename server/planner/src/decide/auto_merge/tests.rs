@@ -155,6 +155,17 @@ fn idle_shards_that_release_0_5_made_for_cores_stay() {
     assert!(!merges(12, 3, 16), "moved from small machines");
     assert!(merges(13, 3, 16), "one was split for its load");
     assert!(merges(12, 3, 2), "shrunk from six small nodes");
+    assert!(!merges(3, 3, 2), "formed by release 0.6");
+    assert!(merges(3, 1, 16) && merges(2, 1, 16), "began with one shard, and split for a spike");
+}
+
+#[test]
+fn a_shard_that_applies_imports_is_not_idle() {
+    let (records, mut observed, now) = world();
+    let replicas = vec![peer::BusyReplica { shard: 1, applying_permille: 200 }];
+    observed.work.insert(1, peer::NodeWork { replicas, ..Default::default() });
+    let choice = first_choice(&mut AutoMerge::default(), (&records, &observed), now, 600);
+    assert_eq!(choice, Some((60, (2, 3))));
 }
 
 #[test]

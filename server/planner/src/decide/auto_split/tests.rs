@@ -3,7 +3,7 @@
 use coracle_proto::shard_map::ShardMap;
 
 use super::*;
-use crate::decide::balancer::balancer_status;
+use crate::decide::balancer::{balancer_status, schedule};
 use crate::decide::operations::{self, OperationSpec};
 use crate::decide::reshape_records::{SplitSpec, begin_split};
 use crate::placement::model::Disk;
@@ -368,4 +368,158 @@ fn load_split_halves_the_load_and_skips_a_hot_entity() {
     assert_eq!(by_size(Some(117)), Ok(117));
     assert_eq!(by_size(None).unwrap_err().cause, StallCause::OneEntity);
     assert!(by_size(Some(100)).is_err() && by_size(Some(140)).is_err());
+}
+
+/// Builds a default ring on three nodes with two cores, whose arcs begin at these twelfths and are
+/// led by these nodes. Gets fill the only async thread of n1.
+fn spike(arcs: &[(u64, u64)]) -> (RecordSet, ObservedState, Instant) {
+    let (mut records, mut observed, now) = world();
+    (records.operations.shards_requested, records.operations.has_default_shards) = (1, true);
+    records.map.shards.truncate(arcs.len() + 1);
+    let start = |at: usize| arcs.get(at).map_or(0, |arc| arc.0 * (u64::MAX / 12));
+    for (at, shard) in records.map.shards[1..].iter_mut().enumerate() {
+        (shard.start, shard.end) = (start(at), start(at + 1));
+    }
+    observed.leaders = (1..).zip(arcs.iter().map(|arc| arc.1)).collect();
+    for (node, busy_permille) in [(1, 980), (2, 20), (3, 20)] {
+        let gets = |(shard, _): (&u64, &u64)| peer::ReplicaUsage {
+            shard: *shard,
+            reads: 80_000,
+            ..Default::default()
+        };
+        let replicas = observed.leaders.iter().filter(|it| *it.1 == node).map(gets).collect();
+        let (used_millicores, idle_millicores) = (busy_permille, 2_000 - busy_permille);
+        let usage = Some(peer::ProcessorUsage {
+            busy_permille,
+            used_millicores,
+            idle_millicores,
+            replicas,
+        });
+        let report = peer::NodeReport { cores: 2, usage, ..Default::default() };
+        observed.apply_report(node, &report, now);
+    }
+    (records, observed, now)
+}
+
+fn usage(observed: &mut ObservedState, node: u64) -> &mut peer::ProcessorUsage {
+    observed.usage.get_mut(&node).expect("a report")
+}
+
+/// Returns the second of the first split of a lone shard under a changed spike, or else why there
+/// is none.
+fn lone_split(change: impl Fn(&mut RecordSet, &mut ObservedState)) -> Result<u64, String> {
+    let ((mut records, mut observed, now), mut splits) = (spike(&[(0, 1)]), AutoSplit::default());
+    change(&mut records, &mut observed);
+    let choice = first_choice(&mut splits, (&records, &observed), now, 600);
+    observed.split_refusals = splits.reasons();
+    let status = balancer_status(&records, &observed, now);
+    let why = status.causes().position(|cause| cause == StallCause::NoGain);
+    let why = why.map(|at| status.reasons[at].clone());
+    choice.map(|(second, _)| second).ok_or(why.unwrap_or_default())
+}
+
+#[test]
+fn a_spike_cuts_off_fair_shares_until_the_leaders_are_even() {
+    let cut = |arcs: &[(u64, u64)]| {
+        let (records, observed, now) = spike(arcs);
+        let choice = first_choice(&mut AutoSplit::default(), (&records, &observed), now, 600);
+        let (second, (id, by)) = choice?;
+        let shard = reshape::find(&records, id).expect("a shard");
+        let step = shard_count::last_offset(shard) / 60;
+        let bucket = |at| peer::LoadBucket { start: shard.start + at * step, reads: 9, writes: 0 };
+        let load = (0..60_u64).map(bucket).collect();
+        let points = peer::SplitPoints { load, ..Default::default() };
+        let at = automatic_point(&records, &observed, (shard, &points), by).expect("a point");
+        Some((second, id, (at - shard.start) / step))
+    };
+    assert_eq!(cut(&[(0, 1)]), Some((4, 1, 20)), "a third");
+    assert_eq!(cut(&[(0, 2), (4, 1)]), Some((4, 2, 30)), "half of two thirds");
+    assert_eq!(cut(&[(0, 1), (6, 2)]), Some((4, 1, 40)), "two thirds of a half");
+    assert_eq!(cut(&[(0, 1), (4, 2)]), None, "n1 leads only its share");
+    assert_eq!(cut(&[(0, 1), (4, 2), (8, 3)]), None);
+    assert_eq!(cut(&[(0, 1), (4, 1)]), Some((60, 2, 30)), "a transfer has its turn first");
+    assert_eq!(cut(&[(0, 1), (2, 1), (4, 1), (6, 1), (8, 1), (10, 1)]), None, "enough shards");
+}
+
+#[test]
+fn a_burst_splits_nothing() {
+    let ((records, busy, now), mut splits) = (spike(&[(0, 1)]), AutoSplit::default());
+    let mut calm = busy.clone();
+    usage(&mut calm, 1).busy_permille = 500;
+    for second in (0..600).step_by(2) {
+        let observed = if second % 6 == 4 { &calm } else { &busy };
+        assert!(splits.next(&records, observed, now + Duration::from_secs(second)).is_empty());
+    }
+}
+
+#[test]
+fn a_split_that_would_not_raise_the_peak_is_withheld_and_explained() {
+    let batched = |keys| {
+        lone_split(|_, observed| {
+            let own = &mut usage(observed, 1).replicas[0];
+            (own.reads, own.writes, own.batched) = (8_000, 8_000, keys);
+        })
+    };
+    assert_eq!(batched(500), Ok(4));
+    assert!(batched(8_000).is_err_and(|why| why.contains("80 % of its work is in batches")));
+    let followers = |change: fn(&mut peer::ProcessorUsage)| {
+        let split = lone_split(|_, it| (2..=3).for_each(|node| change(usage(it, node))));
+        split.is_err_and(|why| why.contains("no other voter"))
+    };
+    assert!(followers(|it| it.idle_millicores = 100), "they share the leader's cores");
+    assert!(followers(|it| it.busy_permille = 900), "they work as hard, as for bulk puts");
+    assert_eq!(lone_split(|_, observed| usage(observed, 2).busy_permille = 900), Ok(4));
+}
+
+#[test]
+fn a_lone_shard_stays_unless_its_calls_could_go_elsewhere() {
+    let stays = Err(String::new());
+    assert_eq!(lone_split(|records, _| records.operations.has_default_shards = false), stays);
+    assert_eq!(lone_split(|records, _| records.operations.balancing_off = true), stays);
+    assert_eq!(lone_split(|_, observed| usage(observed, 1).replicas[0].reads = 400), stays);
+    assert_eq!(lone_split(|_, observed| observed.usage.clear()), stays, "nor for its nodes");
+    let three_regions = |records: &mut RecordSet, _: &mut ObservedState| {
+        let (map, names) = (&mut records.map, ["a", "b", "c"]);
+        map.nodes.iter_mut().zip(names).for_each(|(node, name)| node.region = name.to_owned());
+        coracle_proto::layout::set(map, 0, names.map(|name| testing::share(name, 1)).to_vec());
+    };
+    assert_eq!(lone_split(three_regions), stays, "only the home leads");
+}
+
+#[test]
+fn a_restore_splits_a_lone_shard_by_position_if_cores_are_idle() {
+    let restore = |observed: &mut ObservedState, cores: u32, used_millicores: u64| {
+        let own = peer::ReplicaUsage { shard: 1, applying_permille: 900, ..Default::default() };
+        let idle_millicores = u64::from(cores) * 1_000 - used_millicores;
+        let (busy_permille, replicas) = (used_millicores / u64::from(cores), vec![own]);
+        *usage(observed, 1) =
+            peer::ProcessorUsage { busy_permille, used_millicores, idle_millicores, replicas };
+        observed.cores.insert(1, cores);
+    };
+    assert_eq!(lone_split(|_, observed| restore(observed, 8, 2_000)), Ok(4));
+    assert!(lone_split(|_, observed| restore(observed, 2, 1_400)).is_err(), "no core is idle");
+    assert!(lone_split(|_, observed| restore(observed, 8, 300)).is_err(), "it waits for a disk");
+    let (records, mut observed, _) = spike(&[(0, 1)]);
+    restore(&mut observed, 8, 2_000);
+    let sample = (&records.map.shards[1], &peer::SplitPoints::default());
+    let at = automatic_point(&records, &observed, sample, SplitBy::Load);
+    assert_eq!(at, Ok(u64::MAX / 1_000 * 333));
+}
+
+#[test]
+fn leaders_spread_at_once_after_a_split_for_load() {
+    let (mut records, mut observed, now) = spike(&[(0, 2), (4, 1), (8, 1)]);
+    observed.leaders.insert(0, 3);
+    observed.loads = (1..=3).map(|shard| ((shard, 1), 20_000)).collect();
+    let (state, now_ms) = (v1::OperationState::Done.into(), 1_000_000);
+    let done = v1::ClusterOperation { state, ended_ms: now_ms - 8_000, ..Default::default() };
+    let kind = v1::OperationKind::Balance.into();
+    records.operations.list.push(v1::ClusterOperation { kind, ..done.clone() });
+    assert!(!schedule(&mut records, &observed, now, now_ms), "leaders have just moved");
+    let split = Some(v1::ShardSplit { shard: 2, by: SplitBy::Load.into(), ..Default::default() });
+    let kind = v1::OperationKind::Split.into();
+    records.operations.list.push(v1::ClusterOperation { kind, split, ..done });
+    assert!(schedule(&mut records, &observed, now, now_ms));
+    let transfers = operations::due_transfers(&records);
+    assert_eq!(transfers.iter().map(|it| (it.from_node, it.to_node)).collect::<Vec<_>>(), [(1, 3)]);
 }
