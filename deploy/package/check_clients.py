@@ -155,7 +155,7 @@ def node(program: Path, directory: Path) -> Iterator[str]:
             [*command, "server", *options, f"--join={peer}"], stdout=output, stderr=output
         )
     try:
-        retry(lambda: run(*command, "--endpoints", client, "init", "--nodes", "1"), 60)
+        retry(lambda: run(*command, "--endpoints", client, "init", "--nodes=1", "--shards=3"), 60)
         yield client
     except Failure as error:
         raise Failure(f"{error}\nThe node's log ends with:\n{log.read_text()[-2000:]}") from error

@@ -69,7 +69,7 @@ def backups(subject: Subject) -> None:
         kube.wait_for_rollout()
         kube.coracle("coracle-0", "backup", "create", "main", "--to", "/backups", "--continuous")
 
-        init = ("init", "--nodes=1", f"--standby-of={BACKUP}", KEY_FILE)
+        init = ("init", "--nodes=1", "--shards=3", f"--standby-of={BACKUP}", KEY_FILE)
         poll(lambda: kube.coracle("coracle-west-0", *init))
         kube.wait_for_rollout("coracle-west")
         follow = (f"standby.follow={BACKUP}", f"standby.flags={{{KEY_FILE}}}")

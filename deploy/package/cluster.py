@@ -40,7 +40,7 @@ class Cluster:
         """Forms the cluster, and writes to it."""
         for machine in self.machines:
             self.wait_for_probe(machine, "livez")
-        self.coracle("init", "--nodes", str(len(self.machines)))
+        self.coracle("init", "--nodes", str(len(self.machines)), "--shards", "3")
         retry(lambda: self.coracle("status"), 60)
         self.write()
 

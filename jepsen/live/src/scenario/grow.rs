@@ -72,6 +72,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
         let mut testbed = Testbed::start_on(machines, operator, setup, extras).await?;
         (0..3).for_each(|at| testbed.observe(at));
         testbed.operator.run("init --nodes 3").await?;
+        moves::split_into_thirds(testbed.cluster.client()).await?;
         let shape = LoadShape { rate: 50, deadline: Duration::from_secs(10), ..LoadShape::LIGHT };
         let load = CheckedLoad::start(testbed.cluster.client(), shape).await?;
         let steps = testbed.steps(&load).await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use coracle_client::Client;
 
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{Testbed, in_directory};
+use crate::testbed::{Testbed, in_directory, moves};
 use pods::{NODES, Pods};
 
 /// Prepares the namespaces, then runs its arguments. `$0` is the hosts file.
@@ -76,6 +76,7 @@ async fn steps(testbed: &mut Testbed, mut pods: Pods, rounds: u8) -> Result<(), 
     let seeds: Vec<String> = (0..NODES).map(|pod| format!("{}:7400", pods::name(pod))).collect();
     let client = Client::builder().seeds(seeds).connect().await;
     let client = client.map_err(|error| format!("connect: {error}"))?;
+    moves::split_into_thirds(&client).await?;
     let load = CheckedLoad::start(&client, LoadShape::LIGHT).await?;
 
     for round in 1..=rounds {

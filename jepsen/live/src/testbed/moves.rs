@@ -176,6 +176,15 @@ pub async fn halve(client: &Client, shard: ShardId) -> Result<(), String> {
     split(client, shard, SplitAt::Position(middle(start, end))).await
 }
 
+/// Splits the only shard of a new cluster into thirds. Unlike with `--shards 3`, their number still
+/// follows the nodes.
+pub async fn split_into_thirds(client: &Client) -> Result<(), String> {
+    for thirds in [2, 1] {
+        split(client, ShardId(1), SplitAt::Position(thirds * (u64::MAX / 3))).await?;
+    }
+    Ok(())
+}
+
 /// Merges two adjacent shards.
 pub async fn merge(client: &Client, left: ShardId, right: ShardId) -> Result<(), String> {
     let admin = client.admin();

@@ -106,7 +106,7 @@ async fn restore_as_shown(site: &mut Site) {
     let shown = site.json(&format!("backup show {}", site.url)).await;
     let command = |field: &str| shown[field].as_str().unwrap().strip_prefix("coracle ").unwrap();
     site.start_nodes();
-    let cluster = site.json(&format!("{} --timeout 50s", command("initCommand"))).await;
+    let cluster = site.json(&format!("{} --shards 3 --timeout 50s", command("initCommand"))).await;
     assert!(cluster["clusterId"].is_string() && cluster["clusterId"] != shown["clusterId"]);
     site.assert_closed("default").await;
     site.expect("queue create early", 8).await;
