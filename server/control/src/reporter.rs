@@ -1,4 +1,7 @@
 //! Builds this node's report, and the statuses of its replicas.
+//!
+//! Reports are always whole. Sending differences would be a second protocol, to save an estimated
+//! 1 % of a core at 100 nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

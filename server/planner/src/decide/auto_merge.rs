@@ -2,6 +2,8 @@
 //!
 //! This reverts automatic splits that are no longer needed. The shard count never falls below the
 //! initial count plus operators' splits, nor below what the nodes need.
+//!
+//! Merging by size alone would undo the splits that an operator made for expected load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

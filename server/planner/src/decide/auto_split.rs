@@ -3,6 +3,9 @@
 //! A shard is hot if it has far more load than the others, or if its own serial work limits it.
 //! In a ring with few shards, `spread` finds a hot one within seconds.
 //! One that is hot because of a single key or entity is left alone: no split would help.
+//!
+//! A high rate alone splits no shard, because that would split evenly loaded clusters for no gain.
+//! Nor does latency, which also rises with a slow disk or link.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,9 @@
 //! Only speed and order depend on a line: its waiters take the lock with a conditional write, and
 //! read the key now and then in any case. Clients open such watches on the key's leader, so a lock
 //! has one line unless that leader has changed.
+//!
+//! Waiters queue here because a node sees at once when a stream ends. A key for each waiter would
+//! need wider grants, and two more writes for each turn.
 
 use std::collections::BTreeSet;
 
