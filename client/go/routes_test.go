@@ -3,6 +3,8 @@ package coracle
 import (
 	"bytes"
 	"testing"
+
+	v1 "coracle/v1"
 )
 
 // The vectors are those of proto/README.md, which is not part of the module.
@@ -31,6 +33,29 @@ func TestPositionsMatchThePublishedVectors(t *testing.T) {
 		entity := bytes.Repeat([]byte(row.entity), row.times)
 		if got := position(row.seed, row.keyspace, entity); got != row.want {
 			t.Errorf("%q %d times: got %016x, want %016x", row.entity, row.times, got, row.want)
+		}
+	}
+}
+
+func TestOnlyAnEntityOrARingOfOneShardIsOnOneShard(t *testing.T) {
+	rule := &v1.EntityRule{Kind: &v1.EntityRule_Delimiter{Delimiter: '/'}}
+	for _, shards := range [][]*v1.Shard{{{}, {}}, {{}, {}, {}}} { // The first is the meta group.
+		keyspaces := []*v1.Keyspace{{Name: "rows", EntityRule: rule}}
+		r := &routes{ShardMap: &v1.ShardMap{Shards: shards, Keyspaces: keyspaces}}
+		r.index()
+		for keys, isEntity := range map[Range]bool{
+			{Prefix: "a/"}:               true,
+			{Prefix: "a/", Start: "a/5"}: true,
+			{Start: "a/1", End: "a/5"}:   true,
+			{Start: "a/", End: "a0"}:     true,
+			{Start: "a/", End: "b/"}:     false,
+			{Start: "a/"}:                false,
+			{Prefix: "a"}:                false,
+			{}:                           false,
+		} {
+			if got := r.isOnOneShard("rows", keys); got != (isEntity || len(shards) == 2) {
+				t.Errorf("%+v on %d shards: got %v", keys, len(shards)-1, got)
+			}
 		}
 	}
 }

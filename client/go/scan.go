@@ -214,11 +214,28 @@ func (c *Client) collect(
 	return entries, positions, nil
 }
 
+// isOnOneShard reports whether a range lies in one entity, or in a ring of one shard. A shard would
+// refuse any other, but only after it has fixed a version and its node has fetched the map.
+func (r *routes) isOnOneShard(keyspace string, keys Range) bool {
+	if own := r.ringOf(keyspace); own == nil || len(own.shards) == 1 {
+		return own != nil
+	}
+	first := max(keys.Start, keys.Prefix)
+	entity, _, _ := r.entity(keyspace, []byte(first+"\x00"))
+	if len(entity) == 0 || len(entity) > len(first) {
+		return false
+	}
+	next := slices.Clone(entity)
+	next[len(next)-1]++
+	return strings.HasPrefix(keys.Prefix, string(entity)) || keys.End != "" && keys.End <= string(next)
+}
+
 // pageAfter reads a scan's first page from the nearest replica, if the read has a mark that allows it.
 // A shard that lacks a part of the range refuses.
 func (c *Client) pageAfter(ctx context.Context, keys Range, r *reading) Page {
+	routes := c.cluster.routes.Load()
 	if r.mark == "" || r.err != nil || r.wire.AtVersion != 0 ||
-		c.cluster.routes.Load().GetActiveVersion() < shortScanVersion {
+		routes.GetActiveVersion() < shortScanVersion || !routes.isOnOneShard(c.keyspace, keys) {
 		return Page{}
 	}
 	first := []byte(max(keys.Start, keys.Prefix, "\x00"))
