@@ -76,11 +76,13 @@ impl Group {
 
     async fn purge_log_unboxed(&self, purge: Purge) -> Result<(), GroupError> {
         let abandoned = self.select_stragglers(purge.waits_for);
-        let snapshot = self.snapshot_index(purge.waits_for != WaitsFor::All);
-        let needed = [snapshot, self.min_active_match(&abandoned)].into_iter().flatten().min();
+        let snapshot = || self.snapshot_index(purge.waits_for != WaitsFor::All);
+        let before = [snapshot(), self.min_active_match(&abandoned)];
+        // A pass may come to need its log during the flush, and may even be installed.
+        let needed = || before.into_iter().chain([snapshot()]).flatten().min().unwrap_or(u64::MAX);
         let upto = |durable: u64| match purge.keep {
-            Keep::Last(entries) => durable.saturating_sub(entries).min(needed.unwrap_or(u64::MAX)),
-            Keep::After(index) => durable.min(index).min(needed.unwrap_or(u64::MAX)),
+            Keep::Last(entries) => durable.saturating_sub(entries).min(needed()),
+            Keep::After(index) => durable.min(index).min(needed()),
             Keep::Nothing => durable,
         };
         let upto = if purge.flushes {
