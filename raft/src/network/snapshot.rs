@@ -245,7 +245,8 @@ struct Recipient {
     index: u64,
     /// When installation completed.
     installed_at: Option<Instant>,
-    /// Start of the wait for the next chunk to arrive; `None` while either side verifies the files.
+    /// Start of the wait for the receiver's next answer; `None` while the sender verifies files, or
+    /// the receiver syncs them.
     waits_since: Option<Instant>,
     /// Whether a log that is far over its budget is purged beyond `index`, so that another pass
     /// follows.

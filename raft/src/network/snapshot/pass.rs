@@ -59,10 +59,12 @@ impl Transfer<'_> {
         let (vote, transfer) = (self.vote, self.id);
         let list =
             PeerRequest::SnapshotList { vote, transfer, meta: meta.clone(), files: files.clone() };
+        self.set_waiting(true);
         let held = match self.call(list, INSTALL_TIMEOUT).await? {
             PeerResponse::SnapshotHeld(held) if held.len() == files.len() => held,
             other => return Err(refusal_reason(other)),
         };
+        self.set_waiting(false);
         let missing = (0_u32..).zip(&files).filter(|(number, _)| !held[*number as usize]);
         let missing: Vec<(u32, &ListedFile)> = missing.collect();
         let total_bytes = ListedFile::total_bytes(&files);
@@ -129,7 +131,10 @@ impl Transfer<'_> {
     ) -> Result<(), String> {
         // After a failure the file is verified again, because it may have been damaged since.
         self.with_delivery(|delivery| delivery.hashes.remove(&file.name));
+        // A hung disk may stop here as well as at a chunk, and must not look like progress.
+        self.set_waiting(true);
         let is_held = self.ask_for_file(number, hash).await?;
+        self.set_waiting(false);
         pass.sent_bytes += if is_held { 0 } else { file.bytes };
         let may_lose_log = self.with_delivery(|delivery| pass.may_lose_log(delivery, file.bytes));
         self.with_recipient(|recipient| recipient.may_lose_log = may_lose_log);
@@ -137,6 +142,7 @@ impl Transfer<'_> {
             self.with_delivery(|delivery| delivery.held_bytes += file.bytes);
         } else {
             self.send_chunks(&[(number, file.name.as_str(), file.bytes)], &mut pass.due).await?;
+            self.set_waiting(false);
             if !self.ask_for_file(number, hash).await? {
                 return Err(format!("the receiver lacks chunks of {}", file.name));
             }
@@ -149,7 +155,6 @@ impl Transfer<'_> {
 
     /// Returns whether the receiver has a file, which it may have to sync and read first.
     async fn ask_for_file(&self, file: u32, hash: u128) -> Result<bool, String> {
-        self.set_waiting(false);
         let request = PeerRequest::SnapshotFile { vote: self.vote, transfer: self.id, file, hash };
         match self.call_with_retry(request, INSTALL_TIMEOUT).await? {
             PeerResponse::SnapshotHeld(held) if held.len() == 1 => Ok(held[0]),

@@ -157,6 +157,17 @@ async fn a_transfer_that_is_cut_at_any_request_resumes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_silent_receiver_advances_only_while_it_may_be_syncing() {
+    // The question before a file, its chunk, and the question after it.
+    for (cut, is_advancing) in [(2, false), (3, false), (4, true)] {
+        let pair = Pair::new(FILE_BYTES);
+        let mut sending = std::pin::pin!(pair.send(7, &[1], cut_at(cut)));
+        tokio::time::timeout(2 * CHUNK_TIMEOUT, &mut sending).await.expect_err("it still retries");
+        assert_eq!(pair.sender.is_advancing(2), is_advancing, "{cut}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_senders_file_of_the_same_name_and_length_is_not_reused() {
     let mut pair = Pair::new(FILE_BYTES);
     assert!(!pair.send(7, &[1, 2, 3, 4], cut_at(14)).await);
