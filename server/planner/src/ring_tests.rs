@@ -253,6 +253,8 @@ fn a_ring_splits_for_its_own_nodes_and_is_hot_by_its_own_load() {
         let due = splits.next(records, observed, now + 7 * MINUTE);
         due.into_iter().map(|(shard, _)| shard.id).collect::<BTreeSet<u64>>()
     };
+    assert!(due(&records, &observed).is_empty(), "the fourth node may be a replacement");
+    observed.outgrown_at.insert(US, now);
     assert_eq!(due(&records, &observed), [US, US + 1].into(), "four nodes need eight shards");
     records.operations.ask_shards(peer::RingShards { ring: US, requested: 2, is_default: false });
     observed.loads.extend([((US, 5), 50_000), ((US + 1, 5), 50_000)]);
