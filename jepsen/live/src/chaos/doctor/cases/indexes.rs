@@ -31,7 +31,7 @@ pub(super) const CASES: &[Case<Steps>] = &[
         Layout { settings: &["test.index_step_keys=1"], ..Layout::of(3, Equipment::Disks) },
         Expected {
             consequences: &[Problem::IndexStuck],
-            alert: (Problem::IndexStuck, ""),
+            alert: (Problem::DiskFull, "n3"),
             moves_leaders: false,
             ..Expected::of(Problem::DiskFull, "n2|n3")
         },
