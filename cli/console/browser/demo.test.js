@@ -68,7 +68,7 @@ test("every view draws real answers", async () => {
       address,
     );
   }
-  await shows(page, "aside", /Cause: The node's process has ended/);
+  await shows(page, "aside", /Cause: The node is stopped or unreachable/);
   await visit(page, "feed");
   await shows(page, "main", /There is no queue/);
   await home.run("queue create mail");
