@@ -1,4 +1,7 @@
 // Stores the sessions of express-session.
+//
+// It keeps no tombstones: a logout is final because only existing keys are replaced. With
+// tombstones, `clear` would need a write for each session, and `length` would read every value.
 "use strict";
 
 const { Session, Store } = require("express-session");
