@@ -60,9 +60,9 @@ func testSumsInATransaction(t *testing.T, kv *coracle.Client, _ *coracletest.Nod
 	equal(t, due.Sub(tasks[0].Version.Time()).Round(10*time.Minute), time.Hour)
 }
 
-// Only a read makes the transaction run again, and only a read of the counter takes its turn.
+// Only a read makes the transaction run again, and the second run takes its turn on what it read.
 func testBoundsInATransaction(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
-	for read, turnsOfRuns := range map[string][]int{"7/still": {0}, "7/other": {0, 0}, "7/seats": {0, 1}} {
+	for read, turnsOfRuns := range map[string][]int{"7/still": {0}, "7/other": {0, 1}, "7/seats": {0, 1}} {
 		must(kv.Put(ctx, "7/seats", []byte("1")))
 		var turns []int
 		err := kv.Transact(ctx, func(tx *coracle.Tx) error {
