@@ -7,6 +7,9 @@
 //! Every cluster is at least at the [`FLOOR`], whatever its map says. A starting node marks its
 //! directory with the floor, which keeps out the programs that do not know it. So only newer
 //! versions have gates. Each release raises the floor, and deletes its predecessor's gates.
+//!
+//! Reaching the floor needs no finalizing, for which every member must answer: a cluster must
+//! serve, or be recovered, while some are missing.
 
 use crate::reason::{Fault, Reason};
 use crate::{limits, v1};
@@ -25,6 +28,12 @@ pub const INDEXES: u32 = 7;
 pub const APPENDS: u32 = 7;
 /// Adds the writes with an absolute expiry.
 pub const EXPIRES_AT: u32 = 7;
+/// Adds the messages that send a snapshot file by file, so that it can resume.
+pub const RESUMED_SNAPSHOTS: u32 = 7;
+/// Adds the page of changes for several ranges, to which a leader of 0.6.0 adds the keys between.
+pub const SHARED_PAGES: u32 = 7;
+/// Adds the page of a whole ring, which a node of 0.6.0 would serve from a shard that has split.
+pub const SHORT_SCANS: u32 = 7;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = SAFE_DEFAULTS;
 

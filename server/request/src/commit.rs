@@ -12,6 +12,9 @@
 //! `step` carries the messages between leaders, `pace` sets their timeouts, `home` proposes
 //! commits, and `decision` builds the response. The effects of the steps are in
 //! `coracle_raft::apply`. `step_list` lets small steps for one shard travel together.
+//!
+//! A resolve does not wait to share another entry. That would save nothing at the peak, and every
+//! reader or writer that meets its lock would have to end the wait.
 
 mod batch;
 mod decision;
@@ -103,7 +106,14 @@ impl Feature for Commits {
     async fn serve(&self, at: Replica<'_>, work: Work) -> Result<Answer, Fault> {
         let Replica { map, group, place, ctx, .. } = &at;
         match work {
-            Work::Batch(batch) => self.serve_commit(map, group, (batch, place.epoch), ctx).await,
+            Work::Batch(batch) => {
+                // A split would turn such batches into two-phase commits.
+                if batch.parts.len() > 1 && !batch.one_shard {
+                    let keys = batch.parts.iter().map(|it| it.write.operations.len() as u64).sum();
+                    self.router.parts.loads.count_batched(group.shard(), keys);
+                }
+                self.serve_commit(map, group, (batch, place.epoch), ctx).await
+            }
             Work::Step(step) => {
                 let outcome = self.propose_step(map, group, *step, ctx).await?;
                 Ok(Answer::Step(v1::StepResponse { outcome: outcome.encode() }))

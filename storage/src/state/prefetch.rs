@@ -2,6 +2,8 @@
 //!
 //! It acts only while the store's reads are slow, and changes no result: the reader still reads
 //! every key itself, and meets any error again.
+//!
+//! RocksDB's `MultiGet` cannot do this, because it needs whole keys, including their versions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +60,7 @@ pub struct Prefetcher {
 
 impl Prefetcher {
     /// Loads lookups in parallel, and returns the size of the next window. Blocks.
-    fn load(&self, mut lookups: Vec<Lookup>) -> usize {
+    pub fn load(&self, mut lookups: Vec<Lookup>) -> usize {
         let rows = self.rows.for_next_view();
         lookups.retain(|it| {
             let prefix = key::data_prefix(it.keyspace, &it.key);

@@ -19,6 +19,8 @@
 //! Between a membership change and the map update, writes with the old epoch are refused. So a
 //! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
 //! another's map to be published. Key reads check only the arc.
+//!
+//! A move swaps two voters at once, since four voters would need a quorum of three in between.
 
 mod state;
 mod liveness;
@@ -232,7 +234,7 @@ impl Controller {
         outcome.agreed = agreed_epoch(&job, &group);
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
-            outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
+            outcome.matched.extend(member.copied());
             let member_state =
                 member.map_or(MemberState::Absent, |it| to_member_state(it, self.host.timing()));
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
