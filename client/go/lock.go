@@ -56,7 +56,7 @@ type Lock struct {
 
 // Lock waits for the lock that is the key name, also through outages, until the context ends. If
 // its holder dies, a lock is free after ttl, which is at least 5 s; 30 s suits most. A release wakes
-// the client that has waited longest, but whoever finds the lock free may get it.
+// the client that has waited longest, but any caller may take a free lock.
 func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
 	return c.Campaign(ctx, name, nil, ttl)
 }

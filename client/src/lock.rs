@@ -35,7 +35,7 @@ pub const TTL_MIN: Duration = Duration::from_secs(5);
 /// A named lock, which nobody need hold yet. Cheap to clone.
 ///
 /// A release wakes one waiter. Clients are woken in the order of their arrival, and the waiters of
-/// one client take turns. That order is no guarantee: whoever finds the lock free may get it.
+/// one client take turns. That order is no guarantee: any caller may take a free lock.
 /// Dropping the future of an acquisition is safe: if it has taken the lock, the client releases it.
 #[derive(Clone)]
 #[must_use = "call acquire, try_acquire or acquire_within"]
