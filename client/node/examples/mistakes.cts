@@ -15,7 +15,15 @@ export async function mistakes(): Promise<void> {
   // @ts-expect-error Objects need JSON.stringify.
   await kv.put("a", { name: "Ada" });
   // @ts-expect-error A counter is a number.
-  const text: string = await kv.increment("a", { ttlMs: 1 });
+  const text: string = await kv.increment("a", 1, { ttlMs: 1 });
+  // @ts-expect-error Options follow the amount.
+  await kv.increment("a", { ttlMs: 1 });
+  // @ts-expect-error So do bounds.
+  await kv.tryIncrement("a", { max: 1 });
+  // @ts-expect-error Also in a batch.
+  new Increment("a", { max: 1 });
+  // @ts-expect-error And in a transaction.
+  await kv.transact((tx) => tx.increment("a", { max: 1 }));
   // @ts-expect-error Only operations form a batch.
   await kv.batch([new Increment(text), { put: "a" }]);
   // @ts-expect-error Parsed JSON is unknown unless a type is given.

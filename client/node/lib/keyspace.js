@@ -132,12 +132,10 @@ class Keyspace {
   /**
    * Adds to a counter, once even if the client retries. An absent key counts as 0. A counter keeps
    * its time to live. Beyond ±(2⁵³ − 1) the call rejects with the outcome "applied".
-   * An amount from a request needs options after it, even `{}`, so that an object is refused.
    * @example
    * if ((await kv.increment(`rate/${ip}`, 1, { ttlMs: 60_000 })) > 100) reject();
    * @param {Key} key
-   * @param {number | bigint | Omit<IncrementOptions, "keepTtl" | "expiresAtMs">} [by] The amount
-   *   (default 1), or the options.
+   * @param {number | bigint} [by] The amount. Default: 1.
    * @param {IncrementOptions} [options]
    * @returns {Promise<number>} The new value.
    */
@@ -326,7 +324,7 @@ class Keyspace {
    * @param {CallOptions & Bounds} options
    * @returns {Promise<number | null>} The new value; null if nothing changed.
    */
-  async incrementWithin(key, by, options = {}) {
+  async incrementWithin(key, by, options) {
     const fields = incrementFields(by === undefined ? 1 : by, options, RULES.incrementWithin);
     fields.key = bytes(key, "the key");
     const sum = await this.#named("incrementWithin", fields, true);
@@ -337,10 +335,9 @@ class Keyspace {
    * Adds like `incrementWithin`, and also returns the key's expiry, as a rate limiter needs. A key
    * without an expiry gets `ttlMs` too, even if nothing is added, so a limit always ends.
    * @example
-   * const { applied, expiresAtMs } = await kv.tryIncrement(ip, { max: 100, ttlMs: 60_000 });
+   * const { applied, expiresAtMs } = await kv.tryIncrement(ip, 1, { max: 100, ttlMs: 60_000 });
    * @param {Key} key
-   * @param {number | bigint | (CallOptions & Omit<Bounds, "expiresAtMs">)} [by] The amount
-   *   (default 1), or the options.
+   * @param {number | bigint} [by] The amount. Default: 1.
    * @param {CallOptions & Bounds} [options]
    * @returns {Promise<Counted>}
    */

@@ -8,12 +8,6 @@ const { invalid } = require("./errors.js");
 /** @import { Bounds, Condition, CounterExpiry, Delay, Expiry, KeepTtl } from "./options.js" */
 /** @import { Key, Numbering, Place, Value } from "./options.js" */
 
-/**
- * Options that cannot stand in place of an amount. An amount may come from a request, which must
- * not choose where the write goes, or remove an expiry.
- */
-const ONLY_AFTER_AMOUNT = ["keyspace", "keepTtl", "expiresAtMs"];
-
 /** @type {(operation: unknown) => Record<string, unknown> | undefined} */
 let readFields;
 
@@ -65,8 +59,7 @@ class Delete extends Operation {
 class Increment extends Operation {
   /**
    * @param {Key} key
-   * @param {number | bigint | (Omit<Bounds, "expiresAtMs"> & Condition)} [by] The amount
-   *   (default 1), or options.
+   * @param {number | bigint} [by] The amount. Default: 1.
    * @param {Bounds & Condition & CounterExpiry & Place} [options]
    */
   constructor(key, by = 1, options) {
@@ -132,17 +125,17 @@ class Push extends Operation {
 }
 
 /**
- * Returns the fields of an increment, whose options may stand in place of the amount.
+ * Returns the fields of an increment. An object is never taken for the options in the amount's
+ * place, since an amount may come from a request, which could then make the counter expire.
  * @param {unknown} by
  * @param {unknown} options
  * @param {import("./checks.js").Rules} allowed
  */
 function incrementFields(by, options, allowed) {
-  if (typeof by === "object" && by !== null && options === undefined) {
-    const given = by;
-    const name = ONLY_AFTER_AMOUNT.find((option) => option in given);
-    if (name) throw invalid(`the option ${name} must follow an amount: pass (key, 1, options)`);
-    [by, options] = [1, by];
+  if (Object.prototype.toString.call(by) === "[object Object]") {
+    throw invalid(
+      "the amount of an increment is an object: options follow the amount, as in (key, 1, options)",
+    );
   }
   return withOptions({ kind: "increment", by: amount(by) }, options, allowed);
 }

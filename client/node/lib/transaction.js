@@ -251,8 +251,7 @@ class Transaction {
    * run. A later `get` or `scan` shows the sum, and does read it. If the sum at the commit is out
    * of bounds, or a condition is false, `transact` rejects with "ConditionFailed".
    * @param {Key} key
-   * @param {number | bigint | (Omit<Bounds, "expiresAtMs"> & Condition)} [by] The amount
-   *   (default 1), or options.
+   * @param {number | bigint} [by] The amount. Default: 1.
    * @param {Bounds & Condition & CounterExpiry & Place} [options]
    * @returns {void}
    */

@@ -79,7 +79,7 @@ test("mistaken arguments are refused before anything is written", async (t) => {
       [async () => new Delete("a", { [name]: undefined }), /is undefined/],
     ]),
     [() => kv.delete("a", { ifVersion: undefined }), /is undefined/],
-    [() => kv.tryIncrement("a", { max: undefined }), /is undefined/],
+    [() => kv.tryIncrement("a", 1, { max: undefined }), /is undefined/],
     [() => kv.incrementWithin("a", -1, { min: undefined }), /is undefined/],
     [() => kv.put("a", "b", { ttl: 60 }), /unknown option ttl: .*ttlMs/],
     [() => kv.put("a", "b", "EX", 60), /options must be an object/],
@@ -130,14 +130,14 @@ test("an error names its kind and the caller", async (t) => {
 test("a counter keeps its time to live, and counts once", async (t) => {
   const { cluster, kv } = inMemory(t, { attemptTimeoutMs: 100 });
   cluster.loseAnswers(1);
-  assert.equal(await kv.increment("a", { ttlMs: 60_000 }), 1);
+  assert.equal(await kv.increment("a", 1, { ttlMs: 60_000 }), 1);
   const { expiresAtMs } = await kv.get("a");
   cluster.advance(30_000);
   assert.equal(await kv.increment("a", -5n, { ttlMs: 60_000 }), -4);
   assert.equal(await kv.increment("a"), -3);
   assert.equal((await kv.get("a")).expiresAtMs, expiresAtMs);
   cluster.advance(31_000);
-  assert.equal(await kv.increment("a", { ttlMs: 60_000 }), 1);
+  assert.equal(await kv.increment("a", 1, { ttlMs: 60_000 }), 1);
   await kv.increment("a", 1, { keepTtl: false });
   assert.equal((await kv.get("a")).expiresAtMs, null);
 });

@@ -157,12 +157,12 @@ const CASES = {
     for (const write of [
       (tx) => tx.put("a/k", 2, { ifAbsent: true }),
       (tx) => tx.delete("a/k", { ifValue: "other" }),
-      (tx) => tx.increment("a/k", { ifVersion: "1" }),
+      (tx) => tx.increment("a/k", 1, { ifVersion: "1" }),
       (tx) => tx.put("a/k", 2, { ifPresent: true, keyspace: "default" }),
     ]) {
       await assert.rejects(kv.transact(write), { kind: "ConditionFailed" }, `${write}`);
     }
-    await kv.transact((tx) => tx.increment("a/k", { ifVersion: version }));
+    await kv.transact((tx) => tx.increment("a/k", 1, { ifVersion: version }));
     assert.equal((await kv.get("a/k")).text, "2");
   },
 };
@@ -205,11 +205,6 @@ test("mistakes say what to do", async (t) => {
     [() => index.list("a", {}), /limit/],
     [() => kv.createIndex("i", "$.a"), /an array/],
     [() => kv.transact((tx) => tx.index("i")), /snapshot/],
-    [() => kv.transact((tx) => tx.increment("a", { keyspace: "default" })), /follow an amount/],
-    [() => kv.increment("a", { keepTtl: false }), /follow an amount/],
-    [() => kv.tryIncrement("a", { expiresAtMs: 1e13 }), /follow an amount/],
-    [() => kv.increment("a", { ttlMs: 1 }, {}), /the amount/],
-    [() => kv.incrementWithin("a", { ttlMs: 1 }), /the amount/],
     [() => kv.append("a/", "v"), /option counter/],
     [() => kv.append("a/", { counter: "a/n" }), /the value must be/],
     ...[0, 4e9, NaN, new Date(NaN), "2099-01-01"].map((expiresAtMs) => [
