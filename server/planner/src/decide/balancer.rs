@@ -158,11 +158,22 @@ fn balance(
     let Some(failures) = check_balance_backoff(&records.operations, ring, now_ms) else {
         return false;
     };
-    if auto_split::balance_delay(records, ring, observed, now).is_some() {
+    // A split for load gains nothing until the halves have different leaders. A transfer copies no
+    // bytes, so it need not wait for their cleanup, which may take many minutes.
+    let splits_for_load = |it: &v1::ClusterOperation| {
+        it.split.as_ref().is_some_and(|split| {
+            split.by() == v1::SplitBy::Load && rings::of_shard(&records.map, split.shard) == ring
+        })
+    };
+    let is_delayed = auto_split::balance_delay(records, ring, observed, now).is_some();
+    if is_delayed && !records.operations.list.iter().any(splits_for_load) {
         return false;
     }
     let plan = make_plan(records, ring, observed, Goal::Balance, now);
     let (mut moves, mut transfers) = (moves_of(&plan), transfers_of(&plan));
+    if is_delayed && !moves.is_empty() {
+        return false;
+    }
     // The shard of a stuck replica is left to the repairs, and so is the space on its node.
     for shard in &records.map.shards {
         for stuck in shard.replicas.iter().filter(|replica| observed.is_stuck(replica.id)) {
@@ -178,11 +189,8 @@ fn balance(
         let last = records.operations.list.iter().rev().find(|it| is_same(it));
         let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));
-        // A split for load gains nothing until the halves have different leaders.
-        let since = records.operations.list.iter().rev().take_while(|it| !is_same(it));
-        let has_split = since.filter_map(|it| it.split.as_ref()).any(|split| {
-            split.by() == v1::SplitBy::Load && rings::of_shard(&records.map, split.shard) == ring
-        });
+        let mut since = records.operations.list.iter().rev().take_while(|it| !is_same(it));
+        let has_split = since.any(splits_for_load);
         if transfers.is_empty() || !has_load || (is_early && !has_split) {
             return false;
         }

@@ -519,6 +519,9 @@ fn leaders_spread_at_once_after_a_split_for_load() {
     let split = Some(v1::ShardSplit { shard: 2, by: SplitBy::Load.into(), ..Default::default() });
     let kind = v1::OperationKind::Split.into();
     records.operations.list.push(v1::ClusterOperation { kind, split, ..done });
+    observed.bytes.extend((1..=3).map(|shard| (shard, 1 << 30)));
+    observed.split_at_ms.extend([(2, now_ms), (3, now_ms)]);
+    assert!(balance_delay(&records, 0, &observed, now).is_some(), "moves wait for the cleanup");
     assert!(schedule(&mut records, &observed, now, now_ms));
     let transfers = operations::due_transfers(&records);
     assert_eq!(transfers.iter().map(|it| (it.from_node, it.to_node)).collect::<Vec<_>>(), [(1, 3)]);
