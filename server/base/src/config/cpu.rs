@@ -52,7 +52,7 @@ pub struct CpuTotals {
     pub paused: Duration,
     /// The waits of its cgroup.
     pub waits: CpuWaits,
-    /// Ticks in which the cores that it may run on were idle.
+    /// Ticks in which the cores that it may run on were idle, or ran only niced work.
     pub idle_ticks: u64,
     /// All ticks of those cores; 0 in a sandbox that counts none.
     pub all_ticks: u64,
@@ -88,11 +88,11 @@ fn ticks(stat: &str, cores: &BTreeSet<usize>) -> (u64, u64) {
     let of_line = |line: &str| {
         let (core, counts) = line.strip_prefix("cpu")?.split_once(' ')?;
         let counts: Vec<u64> = counts.split(' ').map_while(|count| count.parse().ok()).collect();
-        // The fifth count is idle time too, in which a task waited for a disk. Those after the
-        // eighth repeat earlier ones.
+        // The second count is niced work, which gives way to requests. The fifth is idle time in
+        // which a task waited for a disk. Those after the eighth repeat earlier ones.
         let counts =
             counts.get(..8).filter(|_| core.parse().is_ok_and(|it| cores.contains(&it)))?;
-        Some((counts[3] + counts[4], counts.iter().sum::<u64>()))
+        Some((counts[1] + counts[3] + counts[4], counts.iter().sum::<u64>()))
     };
     stat.lines().filter_map(of_line).fold((0, 0), |sum, core| (sum.0 + core.0, sum.1 + core.1))
 }
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(cores, BTreeSet::from([1, 32]));
         let stat = "cpu  99 0 0 999 0 0 0 0 0 0\ncpu0 0 0 0 900 0 0 0 0 0 0\n\
                     cpu1 50 1 9 30 5 0 2 3 40 0\ncpu32 7 0";
-        assert_eq!(ticks(stat, &cores), (35, 100), "the last line is cut off");
+        assert_eq!(ticks(stat, &cores), (36, 100), "the last line is cut off");
     }
 
     #[test]
