@@ -34,6 +34,9 @@ const LARGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Wait for each node to prepare the child's store. It usually takes a fifth of this.
 const PREPARE_CHILD_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for the leader, whose requests would wait for the rest. The work has a low priority, so
+/// it takes many times as long on a node that splits because it is saturated.
+const PREPARE_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time slice of one operation.
 const TIME_SLICE: Duration = Duration::from_secs(2);
 /// Probe timeout while a shard is frozen.
@@ -222,7 +225,7 @@ impl Controller {
                     history.sent += 1;
                     let Some(to) = to else { break };
                     if command.step() == ReshapeStep::Split {
-                        self.prepare_children(&records, &command).await;
+                        self.prepare_children(&records, &command, leader).await;
                     }
                     if let Err(ReshapeError { why, refused_by }) = self
                         .send_with_failpoints(operation, to, with_rules(*command, &records))
@@ -242,7 +245,12 @@ impl Controller {
 
     /// Prepares the child's stores while the parent still serves. If that fails or is slow, the
     /// split creates them and blocks the shard meanwhile.
-    async fn prepare_children(&self, records: &RecordSet, split: &peer::Reshape) {
+    async fn prepare_children(
+        &self,
+        records: &RecordSet,
+        split: &peer::Reshape,
+        leader: Option<NodeId>,
+    ) {
         let Some(shard) = records.map.shards.iter().find(|it| it.id == split.shard) else {
             return;
         };
@@ -258,9 +266,10 @@ impl Controller {
         // node continues in the background, and the split reuses its progress.
         for node in nodes.filter(|node| !unreachable.contains_key(node)) {
             let sent = self.send_reshape(NodeId(node), prepare.clone());
+            let leads = leader == Some(NodeId(node));
+            let timeout = if leads { PREPARE_LEADER_TIMEOUT } else { PREPARE_CHILD_TIMEOUT };
             if let Ok(Err(ReshapeError { why, .. })) =
-                tokio::time::timeout(self.host.timing().stretch(PREPARE_CHILD_TIMEOUT, 1), sent)
-                    .await
+                tokio::time::timeout(self.host.timing().stretch(timeout, 1), sent).await
             {
                 tracing::info!(shard = split.shard, node, why, "failed to prepare child store");
             }

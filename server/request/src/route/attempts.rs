@@ -178,7 +178,7 @@ impl Router {
         };
         let Err(Fault { reason: Reason::StaleRoute, .. }) = &result else { return result };
         self.refresh(routed.ctx.deadline).await;
-        match self.newer_owner(routed) {
+        match Box::pin(self.await_newer_owner(routed)).await {
             None => result,
             owner => Box::pin(self.attempt_at(owner, routed, history, attempt, trace)).await,
         }

@@ -4,22 +4,57 @@
 //! Applies only if the cached map agrees with the request's route. A caller with an older map gets
 //! `STALE_ROUTE` and refreshes.
 
+use std::time::Duration;
+
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::RingId;
+use coracle_proto::shard_map::{RingId, ShardMap};
 use coracle_proto::v1::Route;
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
+use tokio::time::Instant;
 
 use super::Router;
 use super::attempts::Routed;
+use super::place::Place;
+
+/// Longest wait for the local child of a split to start, which usually takes a few milliseconds.
+/// The request then gets `STALE_ROUTE`.
+const CHILD_WAIT_MAX: Duration = Duration::from_millis(200);
+/// Poll interval of that wait.
+const CHILD_POLL: Duration = Duration::from_millis(10);
 
 impl Router {
     /// Finds a local replica of another shard that now owns the operation's key.
-    pub(super) fn newer_owner(&self, routed: Routed<'_>) -> Option<Route> {
-        let map = self.parts.map.current()?;
-        let (place, _) = routed.feature.prepare(&map, routed.operation, routed.ctx.origin).ok()?;
-        let position =
-            place.position.filter(|_| place.is_one_entity && !place.differs_from(&map))?;
+    ///
+    /// A child starts only after its parent has given up the keys, and no map shows it before that.
+    /// Refused callers would fetch maps and retry at once, which takes from a busy node the time that
+    /// it needs to start the child. So their requests wait here.
+    pub(super) async fn await_newer_owner(&self, routed: Routed<'_>) -> Option<Route> {
+        let until = Instant::now() + CHILD_WAIT_MAX.min(routed.ctx.remaining() / 2);
+        loop {
+            let map = self.parts.map.current()?;
+            let (place, _) =
+                routed.feature.prepare(&map, routed.operation, routed.ctx.origin).ok()?;
+            let position =
+                place.position.filter(|_| place.is_one_entity && !place.differs_from(&map))?;
+            let owner = self.newer_owner(&map, &place, position);
+            let may_wait = Instant::now() + CHILD_POLL <= until;
+            if owner.is_some() || !may_wait || !self.has_split_off(&map, &place, position) {
+                return owner;
+            }
+            tokio::time::sleep(CHILD_POLL).await;
+        }
+    }
+
+    /// Returns whether the local replica has given up a position in a split that the map lacks.
+    fn has_split_off(&self, map: &ShardMap, place: &Place, position: u64) -> bool {
+        let local = self.parts.host.group(place.shard).and_then(|group| group.descriptor());
+        local.zip(map.shard(place.shard)).is_some_and(|(local, mapped)| {
+            local.epoch > mapped.epoch.0 && !local.owns(place.keyspace.0, position)
+        })
+    }
+
+    fn newer_owner(&self, map: &ShardMap, place: &Place, position: u64) -> Option<Route> {
         let groups = self.parts.host.groups();
         let as_owner = |group: &std::sync::Arc<Group>| {
             let serves = group.shard() != place.shard && group.status().state != RaftRole::Stopped;
