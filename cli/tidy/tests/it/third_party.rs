@@ -1,7 +1,7 @@
 //! Checks that `THIRD-PARTY-LICENSES.md` is current. `./x fix` regenerates it, and cargo-deny
 //! checks that the licences are allowed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 
@@ -17,7 +17,8 @@ const HEAD: &str = "\
 
 Coracle itself is under MIT or Apache-2.0, as you choose (`LICENSE-MIT`, `LICENSE-APACHE`). These
 are the packages of others for Linux on x86-64 and arm64. Every package brings the full text of its
-licence in its sources, on crates.io under its name and version.
+licence in its sources on crates.io. `Cargo.lock` has the versions, and so has the file
+`THIRD-PARTY-LICENSES.txt`, which our packages install with those texts.
 
 Five of them bring C and C++ sources that are compiled in: `rust-librocksdb-sys` RocksDB, which we
 take under Apache-2.0 (it is also offered under GPL-2.0), with parts of LevelDB under BSD-3-Clause;
@@ -51,28 +52,24 @@ fn third_party_licences_are_current() {
 
 #[test]
 fn the_rule_can_fail() {
-    let line = |name: &str| (name.to_owned(), "1.0.0".to_owned(), "MIT".to_owned());
+    let line = |name: &str| (name.to_owned(), "MIT".to_owned());
     let one = page(&[line("a")].into(), &Lines::new(), &[line("a"), line("b")].into());
     assert_eq!(difference(&one, &one), None);
     let two = page(&[line("a")].into(), &Lines::new(), &[line("a"), line("c")].into());
     assert_eq!(
         difference(&two, &one).as_deref(),
-        Some("  missing: | c | 1.0.0 | MIT |\n  extra: | b | 1.0.0 | MIT |\n")
+        Some("  missing: | MIT | c |\n  extra: | MIT | b |\n")
     );
     assert!(difference(&one, &one.replace("Coracle itself", "Coracle")).is_some());
     assert_eq!(
         parse("a v1.0.0|MIT\ncoracle-b v0.1.0 (/home/c)|MIT\nd v2.0.0 (proc-macro)|\n"),
-        [
-            ("a".to_owned(), "1.0.0".to_owned(), "MIT".to_owned()),
-            ("d".to_owned(), "2.0.0".to_owned(), "not given".to_owned()),
-        ]
-        .into()
+        [line("a"), ("d".to_owned(), "not given".to_owned())].into()
     );
     assert_eq!(parse("a v1.0.0|MIT\na v1.0.0|MIT (*)\n"), [line("a")].into());
 }
 
-/// Name, version, licence.
-type Lines = BTreeSet<(String, String, String)>;
+/// Name and licence.
+type Lines = BTreeSet<(String, String)>;
 
 /// Lists packages with `cargo tree`, because `cargo metadata` includes disabled optional
 /// dependencies.
@@ -92,16 +89,14 @@ fn parse(tree: &str) -> Lines {
         let Some((package, licence)) = line.trim_end_matches(" (*)").rsplit_once('|') else {
             continue;
         };
-        let mut words = package.split(' ');
-        let (Some(name), Some(version)) = (words.next(), words.next()) else {
+        let Some((name, _version)) = package.split_once(' ') else {
             continue;
         };
         if name.starts_with(PREFIX) {
             continue;
         }
         let licence = if licence.is_empty() { "not given" } else { licence };
-        let version = version.trim_start_matches('v');
-        lines.insert((name.to_owned(), version.to_owned(), licence.to_owned()));
+        lines.insert((name.to_owned(), licence.to_owned()));
     }
     lines
 }
@@ -116,9 +111,13 @@ fn page(program: &Lines, modules: &Lines, all: &Lines) -> String {
 
 fn table(page: &mut String, title: &str, lines: &Lines) {
     let mut write = |text: String| page.write_str(&text).expect("infallible on a String");
-    write(format!("\n## {title}\n\n| package | version | licence |\n|---|---|---|\n"));
-    for (name, version, licence) in lines {
-        write(format!("| {name} | {version} | {licence} |\n"));
+    write(format!("\n## {title}\n\n| licence | packages |\n|---|---|\n"));
+    let mut by_licence: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (name, licence) in lines {
+        by_licence.entry(licence).or_default().push(name);
+    }
+    for (licence, names) in by_licence {
+        write(format!("| {licence} | {} |\n", names.join(", ")));
     }
 }
 
