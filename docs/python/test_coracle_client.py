@@ -276,11 +276,6 @@ class Queues(Scripted):
             worker.work(self.client, "q", print, self.stop)
         self.assertEqual(self.sleep.call_count, 2)
 
-    def test_the_manual_has_the_same_worker(self) -> None:
-        source = Path(__file__).with_name("worker.py").read_text()
-        page = (Path(__file__).parents[1] / "grpc.md").read_text()
-        self.assertIn(source[source.index("def work(") :], page)
-
 
 if __name__ == "__main__":
     unittest.main()

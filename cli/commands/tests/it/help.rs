@@ -29,9 +29,9 @@ fn index_of_commands_matches_help() {
     let parser = command();
     let mut index = String::new();
     for (heading, names) in GROUPS {
-        index.push_str(&format!("\n### {heading}\n\n| Command | Purpose |\n|---|---|\n"));
+        index.push_str(&format!("\n### {heading}\n\n"));
         for name in names.iter().filter(|name| **name != "help") {
-            rows(parser.find_subcommand(name).expect("a listed command exists"), name, &mut index);
+            index.push_str(&item(parser.find_subcommand(name).expect("a listed command exists")));
         }
     }
     assert_golden(&page, &format!("{by_hand}{MARK}"), &index);
@@ -52,13 +52,24 @@ fn every_leaf_command_says_what_it_does() {
     check(&command(), "coracle");
 }
 
-/// Appends a row for `command`, or for each of its subcommands that the help shows.
-fn rows(command: &clap::Command, path: &str, out: &mut String) {
-    if !command.has_subcommands() {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        out.push_str(&format!("| `{path}` | {about} |\n"));
-    }
+/// Returns the list item of a command, with the names of its subcommands.
+fn item(command: &clap::Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let names = subcommands(command);
+    let names =
+        if names.is_empty() { String::new() } else { format!(" (`{}`)", names.join("`, `")) };
+    format!("- `{}`: {about}{names}\n", command.get_name())
+}
+
+/// Lists the subcommands that the help shows, down to those that have none.
+fn subcommands(command: &clap::Command) -> Vec<String> {
+    let mut names = Vec::new();
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        rows(sub, &format!("{path} {}", sub.get_name()), out);
+        let name = sub.get_name();
+        if !sub.has_subcommands() {
+            names.push(name.to_owned());
+        }
+        names.extend(subcommands(sub).iter().map(|inner| format!("{name} {inner}")));
     }
+    names
 }

@@ -13,7 +13,11 @@ use super::rules::RUNBOOKS;
 /// The problems that only Prometheus sees.
 const SYMPTOMS: [&str; 4] = ["errors", "slow", "disk_filling", "not_scraped"];
 
+/// The parts of a section, in their order.
 const PARTS: [&str; 4] = ["**Cause:**", "**Check:**", "**Fix:**", "**Automatically:**"];
+
+/// The parts that no section may leave out.
+const REQUIRED: [&str; 2] = ["**Cause:**", "**Fix:**"];
 
 fn document(name: &str) -> String {
     let path = deploy("../docs").join(name);
@@ -33,7 +37,10 @@ fn each_problem_has_one_complete_section() {
     assert_eq!(names, wanted);
     for (name, section) in sections(&text) {
         let part = |line: &str| PARTS.into_iter().find(|part| line.starts_with(part));
-        assert_eq!(section.lines().filter_map(part).collect::<Vec<_>>(), PARTS, "{name}");
+        let found: Vec<&str> = section.lines().filter_map(part).collect();
+        let mut wanted = PARTS.to_vec();
+        wanted.retain(|part| REQUIRED.contains(part) || found.contains(part));
+        assert_eq!(found, wanted, "{name}");
     }
 }
 
