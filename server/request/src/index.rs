@@ -15,6 +15,7 @@ use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_proto::v1;
 use coracle_raft::apply::IndexFill;
 use coracle_raft::group::{Group, INDEX_STEP_KEYS, IndexProgress};
+use coracle_server_security::limit::Limits;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -37,6 +38,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node's tasks that fill indexes and delete their entries.
 pub struct Backfills {
     router: Arc<Router>,
+    limits: Arc<Limits>,
     /// The setting `test.index_step_keys`.
     test_step_keys: u32,
     /// The shards that have a task.
@@ -57,9 +59,9 @@ struct Stall {
 
 impl Backfills {
     /// Creates it. Unless `test_step_keys` is 0, all steps have that many keys.
-    pub fn new(router: Arc<Router>, test_step_keys: u32) -> Arc<Backfills> {
+    pub fn new(router: Arc<Router>, limits: Arc<Limits>, test_step_keys: u32) -> Arc<Backfills> {
         let (tasks, load) = Default::default();
-        Arc::new(Backfills { router, test_step_keys, tasks, load })
+        Arc::new(Backfills { router, limits, test_step_keys, tasks, load })
     }
 
     /// Describes the indexes of a local replica.
@@ -136,6 +138,10 @@ impl Backfills {
         }
         let growth = if fill.is_dropped { Growth::DeletesRange } else { Growth::Adds };
         router.parts.gate.check(group.shard(), growth).map_err(|fault| stall(fault.message))?;
+        // A drop must go on above a quota, since it frees space.
+        if !fill.is_dropped {
+            self.limits.check_quota(fill.keyspace).map_err(|fault| stall(fault.message))?;
+        }
         let is_busy = self.is_busy(began);
         let keys = match self.test_step_keys {
             0 if is_busy => BUSY_STEP_KEYS,

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::reason::Fault;
 use coracle_proto::{peer, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -99,6 +100,14 @@ impl Limits {
             state.over_quota.clear();
             state.apply_quotas();
         }
+    }
+
+    /// Fails with `QUOTA_EXCEEDED` if a keyspace is above its quota. This is for the node's own work,
+    /// which has no [`Account`].
+    pub fn check_quota(&self, keyspace: u32) -> Result<(), Fault> {
+        let state = self.state.lock();
+        let mut rules = state.rules.values().filter(|rule| rule.keyspace() == keyspace);
+        rules.try_for_each(|rule| rule.check_quota())
     }
 
     /// Returns the recent demand for each rate limit that has any. May be called at any interval.

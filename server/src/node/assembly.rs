@@ -166,7 +166,8 @@ fn log_damage(recovery: &Recovery) {
 /// Spawns the loops that start change logs, fix versions, fill indexes and hold history.
 fn spawn_feed_loops(ctx: &NodeContext, features: &Features) -> (Arc<Retention>, Arc<Backfills>) {
     let (exec, gossip, peers) = (&ctx.parts.exec, ctx.gossip.clone(), &features.feed);
-    let backfills = Backfills::new(features.router.clone(), ctx.parts.config.test.index_step_keys);
+    let (limits, step_keys) = (ctx.access.limits().clone(), ctx.parts.config.test.index_step_keys);
+    let backfills = Backfills::new(features.router.clone(), limits, step_keys);
     exec.spawn(
         "change logs",
         upkeep::run(peers.clone(), features.commits.clone(), backfills.clone(), ctx.stop.clone()),

@@ -43,6 +43,7 @@ use coracle_server_request::feed::watch::Watches;
 use coracle_server_request::index::Backfills;
 use coracle_server_request::route::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_server_security::access::{Access, AccessParts, Caller, Rights};
+use coracle_server_security::limit::Limits;
 use coracle_server_security::tls::Channel;
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
@@ -326,6 +327,8 @@ impl TestFeed {
 pub(crate) struct Node {
     pub(crate) feed: TestFeed,
     pub(crate) backfills: Arc<Backfills>,
+    /// The quotas that `backfills` obeys.
+    pub(crate) limits: Arc<Limits>,
     pub(crate) door: Door,
     pub(crate) router: Arc<Router>,
     pub(crate) map: Arc<MapCache>,
@@ -566,7 +569,7 @@ async fn start(
     let is_virtual = real_dir.is_none();
     let source = Arc::new(Source { cache: cache.clone(), is_virtual, ..Source::default() });
     let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
-    let metrics = Metrics::new(&Build::default());
+    let (metrics, limits) = (Metrics::new(&Build::default()), Limits::new());
     let parts = RouterParts {
         node,
         map: cache.clone(),
@@ -585,10 +588,11 @@ async fn start(
     };
     let door = Door::new(Features::new(parts, true));
     net.doors.lock().insert(node, door.clone());
-    let backfills = Backfills::new(door.router().clone(), STEP_KEYS);
+    let backfills = Backfills::new(door.router().clone(), limits.clone(), STEP_KEYS);
     Node {
         feed: TestFeed::start(door.features(), backfills.clone(), exec, &stop),
         backfills,
+        limits,
         router: door.router().clone(),
         door,
         map: cache,

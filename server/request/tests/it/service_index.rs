@@ -185,6 +185,39 @@ async fn a_fill_waits_for_an_open_keyspace_and_for_disk_space_but_a_drop_does_no
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fill_waits_while_its_keyspace_is_above_its_quota_but_a_drop_does_not() {
+    let nodes = Nodes::start().await;
+    let all = write_teams(&nodes.one, 100).await;
+    let quota = |id| v1::Limit {
+        name: format!("size-{id}"),
+        keyspace: Some(v1::KeyspaceRef { id, ..Default::default() }),
+        stored_bytes: 1,
+        ..Default::default()
+    };
+    let limits = &nodes.one.limits;
+    limits.configure(&[quota(1), quota(2)], 2);
+    limits.set_over_quota(&[1]);
+    let mut map = ranked(shard_map(2));
+    nodes.adopt(&map).await;
+    sleep(Duration::from_secs(2)).await;
+    let fill = fill_of(&nodes.one, 1);
+    assert!(!fill.filled && fill.keys_read == 0 && fill.stalled_ms > 0, "{fill:?}");
+    assert!(fill.waits_for.contains("limit size-1"), "{fill:?}");
+
+    // The quota of another keyspace does not matter.
+    limits.set_over_quota(&[2]);
+    nodes.until_filled().await;
+    limits.set_over_quota(&[1]);
+    assert_eq!(found(&nodes.one, query(of_team(0))).await.unwrap(), all);
+
+    map.epoch = 3;
+    index::remove(&mut map, KeyspaceId(1), NAME).unwrap();
+    nodes.adopt(&map).await;
+    until(|| nodes.one.host.groups().iter().all(|group| group.indexes().is_empty())).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_query_that_was_admitted_for_one_index_reads_no_other_of_its_name() {
     let nodes = Nodes::start().await;
     let mut map = ranked(shard_map(2));
