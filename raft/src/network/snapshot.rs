@@ -121,6 +121,12 @@ impl CheckpointDir {
         ListedFile::all_in(&*self.fs, &self.path)
     }
 
+    /// Returns [`Engine::tables_by_stability`] of the store, if that is still open.
+    fn tables_by_stability(&self) -> Result<Vec<String>, Error> {
+        let source = self.source.as_ref().and_then(Weak::upgrade);
+        source.map_or(Ok(Vec::new()), |source| source.tables_by_stability())
+    }
+
     /// Returns the manifest after verifying the checkpoint.
     fn manifest(&self) -> Result<Manifest, Error> {
         if let Some(manifest) = self.manifest.get() {

@@ -103,6 +103,12 @@ pub trait Engine: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// Returns the names of the store's tables, from the one that compactions are likely to replace
+    /// last to the one that they will replace first.
+    fn tables_by_stability(&self) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
+    }
+
     /// Flushes, and returns the highest number of a file that may not have been through the current
     /// compaction filter. Once no such file is among [`Engine::data_files`], the store has no
     /// out-of-range key, unless the filter was paused meanwhile.

@@ -612,6 +612,10 @@ impl Engine for RocksEngine {
         self.list_data_files()
     }
 
+    fn tables_by_stability(&self) -> Result<Vec<String>, Error> {
+        self.list_stable_first()
+    }
+
     fn begin_rewrites(&self) -> Result<u64, Error> {
         self.prepare_compaction()
     }

@@ -1,15 +1,18 @@
 //! Sends the files of a snapshot that its receiver lacks, and decides how long to retain the log.
 //!
-//! A **pass** sends one checkpoint, oldest files first. A large store takes far longer than the
-//! log's budget covers, so the log may be purged beyond a pass. That pass then ends with its
-//! current file, and the next one takes a new checkpoint, whose old files have arrived already. The
-//! pass that ends with its log intact is installed.
+//! A **pass** sends one checkpoint. A large store takes far longer than the log's budget covers, so
+//! the log may be purged beyond a pass. That pass then ends with its current file, and the next one
+//! takes a new checkpoint. The pass that ends with its log intact is installed.
+//!
+//! A file was sent in vain if a compaction replaces it before the last checkpoint. So each pass
+//! begins with the files that are likely to last longest.
 //!
 //! Each file is read and verified just before it is sent. The receiver keeps what has arrived
 //! (`storage::state::StagedFiles`), so an interruption only begins another pass.
 //!
 //! The sender verifies them, because a flipped bit would otherwise spread to other replicas.
 
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
@@ -56,6 +59,9 @@ impl Transfer<'_> {
     /// Runs one pass.
     pub(super) async fn send_pass(&self, meta: &SnapshotMeta) -> Result<PassEnd, String> {
         let files = self.list_files().await?;
+        let dir = self.checkpoint.clone();
+        let stable = blocking(&*self.snapshots.exec, move || dir.tables_by_stability()).await?;
+        let stable = stable.map_err(|error| error.to_string())?;
         let (vote, transfer) = (self.vote, self.id);
         let list =
             PeerRequest::SnapshotList { vote, transfer, meta: meta.clone(), files: files.clone() };
@@ -65,8 +71,7 @@ impl Transfer<'_> {
             other => return Err(refusal_reason(other)),
         };
         self.set_waiting(false);
-        let missing = (0_u32..).zip(&files).filter(|(number, _)| !held[*number as usize]);
-        let missing: Vec<(u32, &ListedFile)> = missing.collect();
+        let missing = missing_in_order(&files, &held, &stable);
         let total_bytes = ListedFile::total_bytes(&files);
         let held_bytes = total_bytes - ListedFile::total_bytes(missing.iter().map(|it| it.1));
         self.with_delivery(|delivery| delivery.held_bytes = held_bytes);
@@ -161,6 +166,24 @@ impl Transfer<'_> {
             other => Err(refusal_reason(other)),
         }
     }
+}
+
+/// Returns the files that are not `held`, with their numbers, in the order of their delivery.
+///
+/// Those with a hash come first: they have arrived before, and a restarted receiver only has to
+/// read them. The others follow the order of `stable`, which lacks the tables that the store has
+/// replaced already.
+pub(super) fn missing_in_order<'a>(
+    files: &'a [ListedFile],
+    held: &[bool],
+    stable: &[String],
+) -> Vec<(u32, &'a ListedFile)> {
+    let ranks: BTreeMap<&String, usize> = stable.iter().zip(0..).collect();
+    let rank = |file: &ListedFile| ranks.get(&file.name).copied().unwrap_or(usize::MAX);
+    let missing = (0_u32..).zip(files).filter(|(number, _)| !held[*number as usize]);
+    let mut missing: Vec<(u32, &ListedFile)> = missing.collect();
+    missing.sort_by_key(|(_, file)| (file.hash.is_none(), rank(file)));
+    missing
 }
 
 /// Returns whether two checkpoints are of one open store, so that equal names mean equal tables.

@@ -193,6 +193,16 @@ async fn the_first_byte_is_sent_after_reading_two_files() {
     assert_eq!(reads.values().filter(|count| **count > listing).count(), 2, "{reads:?}");
 }
 
+#[test]
+fn files_that_have_arrived_come_first_and_then_the_stable_ones() {
+    let name = |at: u32| format!("{at}.sst");
+    let file = |at| ListedFile { name: name(at), bytes: 1, hash: (at >= 3).then_some(7) };
+    let (files, held) = ([0, 1, 2, 3, 4].map(file), [false, false, false, false, true]);
+    // A compaction has replaced 0 by 5 since the checkpoint.
+    let missing = pass::missing_in_order(&files, &held, &[5, 4, 2, 1, 3].map(name));
+    assert_eq!(missing.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [3, 2, 1, 0]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pass_gives_up_its_log_only_in_its_first_half() {
     let pair = Pair::new(FILE_BYTES);

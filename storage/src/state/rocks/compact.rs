@@ -1,6 +1,7 @@
 //! Runs manual compactions and verifies that they skip no file. Writes and automatic compactions
 //! continue meanwhile.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,6 +140,17 @@ impl RocksEngine {
         Ok(ranges)
     }
 
+    /// See [`Engine::tables_by_stability`].
+    ///
+    /// Each level is replaced ten times as often as the one below. Within a level, RocksDB compacts
+    /// into the range above which most has gathered. Under scattered writes that is the range of
+    /// its oldest files, so the newest ones last longest.
+    pub(super) fn list_stable_first(&self) -> Result<Vec<String>, Error> {
+        let mut files = self.map_err(self.db.live_files())?;
+        files.sort_by_cached_key(|file| Reverse((file.level, file_number(file))));
+        Ok(files.iter().map(|file| file.name.trim_start_matches('/').to_owned()).collect())
+    }
+
     /// Flushes a new file and returns the highest file number. Every file that RocksDB started
     /// earlier has a lower one.
     fn flush_new_file(&self) -> Result<u64, Error> {
@@ -267,6 +279,23 @@ mod tests {
             compacted()
         });
         assert!(compacted, "level 0 was not compacted during the manual compaction");
+    }
+
+    #[test]
+    fn the_newest_table_of_the_lowest_level_is_the_most_stable() {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let engine = store(&temporary.path().join("1"));
+        // A record of another kind gets its own table in the bottom level.
+        let mut batch = Batch::new();
+        batch.put(key::meta(MetaName::APPLIED), vec![0; 8]);
+        engine.write(batch).expect("a write");
+        engine.compact(None).expect("a healthy disk");
+        put(&engine, b"a1", 2);
+        engine.flush().expect("a healthy disk");
+        let tables = engine.tables_by_stability().expect("readable");
+        let [newer, older, flushed] = &tables[..] else { panic!("{tables:?}") };
+        assert!(older < newer && newer < flushed, "{tables:?}");
+        assert!(engine.dir.join(newer).exists());
     }
 
     /// A crash would undo the newer version, but not the removal of the older one.
