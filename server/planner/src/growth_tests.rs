@@ -16,7 +16,7 @@ fn a_shard_just_above_the_split_size_splits_once() {
     // A cleanup may never happen, for lack of space.
     for cleanup in [Duration::from_secs(1_024), 9 * HOUR] {
         let mut model = Model::new(3 * 17 * GIB);
-        model.cleanup = cleanup;
+        (model.records.operations.split_bytes, model.cleanup) = (16 * GIB, cleanup);
         model.run(Duration::from_secs(60));
         assert_eq!(model.shards().count(), 6, "the halves do not delay their parents' neighbours");
         model.replace_controller();
@@ -106,6 +106,7 @@ fn a_growing_cluster_copies_no_byte_twice() {
     // The shards split for the nodes, for their size, or both.
     for (data_gib, nodes) in [(12, 6), (40, 12), (51, 4), (51, 6), (400, 6)] {
         let mut model = Model::new(data_gib * GIB);
+        model.records.operations.split_bytes = 16 * GIB;
         // The disks are three quarters full.
         (model.capacity, model.cleanup) = (model.data / 3 * 4, HOUR / 6);
         model.grow_to(nodes);

@@ -18,6 +18,9 @@ use crate::operations_record::{Operations, is_active};
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(60);
 /// Longest time for which moves wait for the cleanup of a split, which may never come.
 const CLEANUP_AWAITED_MS: u64 = 30 * 60_000;
+/// Inherited bytes above which that time grows in proportion. Each part of a split shard reads all
+/// of them, and a move before the cleanup would copy them once for each part.
+const CLEANUP_AWAITED_BYTES: u64 = 16 << 30;
 
 /// The result of sampling a shard's keys.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +42,13 @@ impl ObservedState {
             let halves = split.flat_map(|split| [split.shard, split.child]);
             self.split_at_ms.extend(halves.map(|shard| (shard, done.ended_ms)));
         }
-        self.split_at_ms.retain(|_, at_ms| now_ms.abs_diff(*at_ms) < CLEANUP_AWAITED_MS);
+        let mut split_at_ms = std::mem::take(&mut self.split_at_ms);
+        split_at_ms.retain(|shard, at_ms| {
+            let bytes = self.copy_size(*shard).unwrap_or(0);
+            let scaled_ms = bytes / (CLEANUP_AWAITED_BYTES / CLEANUP_AWAITED_MS);
+            now_ms.abs_diff(*at_ms) < scaled_ms.max(CLEANUP_AWAITED_MS)
+        });
+        self.split_at_ms = split_at_ms;
     }
 
     /// Returns whether a copy of a shard would include the keys of its recent split's other half.
@@ -138,6 +147,17 @@ mod tests {
         assert_eq!(size(55, now), 50, "it has been cleaned");
         assert_eq!(size(20, now), 20, "keys have been deleted");
         assert_eq!(size(100, now + SAMPLE_VALID_FOR), 100);
+    }
+
+    #[test]
+    fn moves_wait_longer_for_the_cleanup_of_a_large_shard() {
+        let mut observed = ObservedState::default();
+        observed.bytes.extend([(1, 64 << 30), (2, 1 << 30)]);
+        let awaited = [29, 31, 119, 121].map(|minutes| {
+            observed.note_splits(&split(2, OperationState::Done), minutes * 60_000);
+            [1, 2].map(|shard| observed.awaits_cleanup(shard))
+        });
+        assert_eq!(awaited, [[true, true], [true, false], [true, false], [false, false]]);
     }
 
     /// Returns a record with one split of s1 into s1 and `child`.
