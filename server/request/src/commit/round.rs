@@ -103,7 +103,7 @@ impl Commits {
         let name = batch_name(home, &round.id);
         self.rounds.lock().insert(name);
         let votes = ballot.prepare().await;
-        let began = ballot.began;
+        let (began, is_overtaken) = (ballot.began, round.is_overtaken(&votes));
         let ready = round.sort_by_votes(members, votes, &ballot);
         let committed = ballot.meanwhile(round.commit(home, ready, began)).await;
         self.rounds.lock().remove(&name);
@@ -113,7 +113,12 @@ impl Commits {
         }
         let serial_max = 1 + serial.saturating_sub(count_serial(&round.postponed));
         round.postponed.drain(..).for_each(|waiter| lanes.lock().insert(lane.name, waiter));
-        self.start_round(Lane { serial_max, has_yielded: false, ..lane.clone() });
+        let next = async {
+            if is_overtaken {
+                sleep(RETRY_PAUSE).await;
+            }
+            self.start_round(Lane { serial_max, has_yielded: false, ..lane.clone() });
+        };
         let finish = async {
             let committed = match committed {
                 None => ballot.meanwhile(round.recall(home)).await,
@@ -121,7 +126,7 @@ impl Commits {
             };
             ballot.finish(committed).await;
         };
-        tokio::join!(biased; round.release(), finish);
+        tokio::join!(biased; next, round.release(), finish);
     }
 
     /// Sends away the batches that the lane's next round cannot serve.
@@ -279,6 +284,13 @@ impl Round<'_> {
         let mut parts = vec![empty(&members[0].batch.parts[0])];
         parts.extend(participants.into_values());
         Batch::new(parts, members[0].batch.ring, false)
+    }
+
+    /// Returns whether a rival has taken an entity in spite of its reservation. A prepare that a leader
+    /// cannot propose uses its reservation up, so two lanes could overtake each other without end.
+    fn is_overtaken(&self, votes: &[Vote]) -> bool {
+        let mut refusals = votes.iter().filter_map(|vote| vote.as_ref().err());
+        refusals.any(|it| it.cause == Cause::Locked && self.reserved.contains_key(&it.entity))
     }
 
     /// Returns the members that all their participants have accepted, and sends the others away.
