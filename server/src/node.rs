@@ -20,6 +20,7 @@ mod change_feed;
 mod data_plane;
 mod memory;
 mod gossip;
+mod map_source;
 mod member;
 mod vitals;
 mod lateness;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use coracle_proto::peer::Elected;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DeltaError, MarkedMap, NodeId, ShardId, ShardMap, ShardMapError};
 use coracle_proto::v1;
 use futures_util::future::BoxFuture;
@@ -27,10 +28,13 @@ pub trait MapSource: Send + Sync + 'static {
     /// whatever the cache then holds.
     fn refresh(&self) -> BoxFuture<'static, ()>;
 
-    /// Returns whether there is a sign that the cache lacks the newest map.
-    fn may_be_behind(&self) -> bool {
-        false
-    }
+    /// Returns the id that the newest map gives an index, or `None` if it has no such index.
+    fn index_id<'a>(
+        &'a self,
+        keyspace: &'a str,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<u32>, Fault>>;
 }
 
 /// The cached shard map and its subscribers.

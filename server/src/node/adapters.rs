@@ -159,28 +159,6 @@ fn forwarded(response: Result<Bytes, TransportError>) -> Result<Bytes, ForwardEr
     })
 }
 
-/// Shard map source that rereads the local meta replica, if there is one. The controller pushes
-/// maps to all nodes anyway.
-pub(super) struct LocalMapSource(pub(super) Arc<ControlPlane>, pub(super) Arc<Gossip>);
-
-impl coracle_server_base::shard_map::MapSource for LocalMapSource {
-    fn refresh(&self) -> BoxFuture<'static, ()> {
-        let control = self.0.clone();
-        async move {
-            if let Some(records) = control.records.load_local().await
-                && let Err(error) = control.map.update_from_proto(&records.map)
-            {
-                tracing::error!(%error, "the stored shard map is invalid");
-            }
-        }
-        .boxed()
-    }
-
-    fn may_be_behind(&self) -> bool {
-        self.1.has_peer_with_newer_map() || self.0.is_isolated()
-    }
-}
-
 /// Cluster commands over the transport.
 pub(super) struct CommandsOverTransport(pub(super) PeerTransport, pub(super) Arc<Gossip>);
 

@@ -30,7 +30,7 @@ use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
 use coracle_storage_env::fs::Fs;
 
-use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
+use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics};
 use super::catch_up::CatchUp;
 use super::change_feed;
 use super::context::{NodeContext, timing};
@@ -38,6 +38,7 @@ use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
 use super::gossip::rollback::LOST_REASON;
+use super::map_source::NodeMapSource;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
 use super::own_rings::own_rings;
@@ -311,7 +312,7 @@ fn new_features(
     let parts = RouterParts {
         node,
         map: ctx.map.clone(),
-        source: Arc::new(LocalMapSource(control.clone(), ctx.gossip.clone())),
+        source: Arc::new(NodeMapSource::new(control.clone())),
         host: control.host.clone(),
         forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone(), ctx.gossip.clone())),
         clock: clock.clone(),

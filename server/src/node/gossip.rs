@@ -83,8 +83,6 @@ pub(crate) struct Gossip {
     pacer: Mutex<Pacer>,
     /// For each connected peer, its spare bytes if its disk is full.
     peer_disks: Mutex<BTreeMap<NodeId, Option<u64>>>,
-    /// For each connected peer, the epoch of its map.
-    peer_epochs: Mutex<BTreeMap<NodeId, u64>>,
     stalled: Mutex<StalledShards>,
     rollback: Arc<RollbackDetector>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -120,7 +118,6 @@ impl Gossip {
             space,
             pacer: Mutex::default(),
             peer_disks: Mutex::default(),
-            peer_epochs: Mutex::default(),
             stalled: Mutex::default(),
             rollback,
             on_fatal,
@@ -198,12 +195,6 @@ impl Gossip {
     /// Returns the shortest recent round trip to a peer, if one was measured.
     pub(crate) fn round_trip(&self, peer: NodeId) -> Option<Duration> {
         self.round_trips.lock().shortest(Instant::now(), peer)
-    }
-
-    /// Returns whether a connected peer has reported a newer map than this node has.
-    pub(crate) fn has_peer_with_newer_map(&self) -> bool {
-        let own = self.map.epoch();
-        self.peer_epochs.lock().values().any(|epoch| *epoch > own)
     }
 
     /// Returns how long a message can have waited for this node, if it has just paused.
@@ -284,7 +275,6 @@ impl PeerEvents for Gossip {
     fn on_disconnect(&self, node: NodeId) {
         // Its disk status is now stale, and a majority may exist without it.
         self.peer_disks.lock().remove(&node);
-        self.peer_epochs.lock().remove(&node);
         if let Some(host) = self.host.get() {
             host.peer_lost(node);
         }
@@ -297,7 +287,6 @@ impl PeerEvents for Gossip {
 
     fn on_removed(&self, node: NodeId) {
         self.peer_disks.lock().remove(&node);
-        self.peer_epochs.lock().remove(&node);
         self.clocks.forget(node);
         self.round_trips.lock().forget(node);
         let data_dir = self.data_dir.clone();
@@ -331,7 +320,6 @@ impl PeerEvents for Gossip {
         self.clocks.record(at, node, facts.wall_ms, round_trip.or_else(|| self.backlog_age()));
         self.clocks.observe_cluster_time(facts.shards_ms);
         self.peer_disks.lock().insert(node, facts.disk_full.then_some(facts.disk_free_bytes));
-        self.peer_epochs.lock().insert(node, facts.map_epoch);
         self.stalled.lock().record(at, &facts.stalled);
         self.map.observe_leaders(&facts.elected);
     }

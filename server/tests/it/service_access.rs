@@ -562,7 +562,7 @@ async fn only_a_current_map_denies_an_index_and_only_to_a_caller_who_may_scan() 
     };
     setup.change(|policy| policy.grants[0].prefix = "ada/".into());
     assert_eq!(reason().await, Some(Reason::IndexNotFound));
-    setup.nodes.one.source.is_behind.store(true, Ordering::SeqCst);
+    *setup.nodes.one.source.index_id.lock() = Some(Ok(Some(2)));
     assert_eq!(reason().await, Some(Reason::StaleRoute));
     setup.change(|policy| policy.grants = vec![grant(Role::Write)]);
     assert_eq!(reason().await, Some(Reason::NotAllowed));

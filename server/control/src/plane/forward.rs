@@ -108,7 +108,7 @@ impl ControlPlane {
     }
 
     /// Returns whether the meta group has voters on other nodes, and this node reaches none.
-    pub fn is_isolated(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         let Some(map) = self.map.current() else { return false };
         let local_id = self.identity_store.identity().map(|(_, node)| node);
         let voters = map.meta().voters().map(|replica| replica.node);

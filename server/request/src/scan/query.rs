@@ -8,6 +8,7 @@ use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, ShardMap};
 use coracle_proto::v1;
+use tokio::time::Instant;
 
 use crate::call::context::RequestContext;
 use crate::route::Router;
@@ -15,6 +16,8 @@ use crate::route::keyspaces::open_keyspace;
 
 /// Wait of a node that is behind for the controller's next push of the map.
 const PUSH_WAIT: Duration = Duration::from_millis(250);
+/// Wait for the controller to confirm a refusal. The caller then has time to try another node.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sets the id of a query's index. Returns the scan that its caller must be allowed: that of its
 /// entity, or else of all keys.
@@ -25,19 +28,11 @@ pub(crate) async fn bind(
 ) -> Result<v1::ScanRequest, Fault> {
     limits::check_scan(request)?;
     router.check_fence(&request.keyspace, ctx).await?;
-    let find = || {
-        let map = router.current_map()?;
-        Query::of(open_keyspace(&map, &request.keyspace, ctx.origin)?, request)
-    };
-    let query = match find() {
-        Err(Fault { reason: Reason::IndexNotFound, .. }) => find_new(router, ctx, find).await?,
-        // A newer index of that name may have other fields.
-        Err(Fault { reason: Reason::InvalidArgument, .. })
-            if router.parts.source.may_be_behind() =>
-        {
-            find_new(router, ctx, find).await?
+    let query = match (find(router, request, ctx), &request.index) {
+        (Err(fault), Some(index)) if may_be_outdated(&fault) => {
+            Box::pin(find_new(router, request, &index.name, ctx)).await?
         }
-        found => found?,
+        (found, _) => found?,
     };
     if let Some((index, query)) = request.index.as_mut().zip(query.as_ref()) {
         index.id = query.index().id();
@@ -46,31 +41,49 @@ pub(crate) async fn bind(
     Ok(v1::ScanRequest { prefix, ..request.clone() })
 }
 
-/// Looks again for an index that may be new. A node that cannot get the newest map fails with
-/// `STALE_ROUTE`, because no client retries `INDEX_NOT_FOUND` or `INVALID_ARGUMENT`.
+fn find(
+    router: &Router,
+    request: &v1::ScanRequest,
+    ctx: &RequestContext,
+) -> Result<Option<Query>, Fault> {
+    Query::of(open_keyspace(&*router.current_map()?, &request.keyspace, ctx.origin)?, request)
+}
+
+/// Returns whether a newer map may accept the query: it may have the index, or other fields for it.
+fn may_be_outdated(fault: &Fault) -> bool {
+    matches!(fault.reason, Reason::IndexNotFound | Reason::InvalidArgument)
+}
+
+/// Looks again for an index that may be new. No client retries a refusal, and a restarted node can have
+/// an old map without any sign of it. So the controller must agree, or the error is `STALE_ROUTE`.
 async fn find_new(
     router: &Router,
+    request: &v1::ScanRequest,
+    name: &str,
     ctx: &RequestContext,
-    find: impl Fn() -> Result<Option<Query>, Fault>,
 ) -> Result<Option<Query>, Fault> {
     router.refresh(ctx.deadline).await;
-    let mut has_waited = false;
-    loop {
-        // Both are read before the lookup, so that a map that arrives after it is not missed.
-        let (epoch, may_be_behind) = (router.map().epoch(), router.parts.source.may_be_behind());
-        match find() {
-            Err(Fault { reason: Reason::IndexNotFound | Reason::InvalidArgument, .. })
-                if may_be_behind => {}
-            found => return found,
+    let map = router.current_map()?;
+    let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
+    let refusal = match Query::of(keyspace, request) {
+        Err(fault) if may_be_outdated(&fault) => fault,
+        found => return found,
+    };
+    let (known, epoch) = (keyspace.index(name).ok().map(|index| index.id), map.epoch().0);
+    let deadline = ctx.deadline.min(Instant::now() + router.timing().stretch(LOOKUP_TIMEOUT, 2));
+    match router.parts.source.index_id(&keyspace.name, name, deadline).await {
+        Ok(newest) if newest == known => return Err(refusal),
+        // A wrong bound needs no controller, unless its index was just replaced.
+        Err(_) if known.is_some() => return Err(refusal),
+        _ => router.map().wait_for_newer(epoch, PUSH_WAIT.min(ctx.remaining())).await,
+    };
+    find(router, request, ctx).map_err(|fault| {
+        if !may_be_outdated(&fault) {
+            return fault;
         }
-        if has_waited {
-            let message =
-                "this node knows no index for this query, but its map may be old: try again";
-            return Err(Fault::new(Reason::StaleRoute, message).with(metadata::MAP_EPOCH, epoch));
-        }
-        router.map().wait_for_newer(epoch, PUSH_WAIT.min(ctx.remaining())).await;
-        has_waited = true;
-    }
+        let message = "this node knows no index for this query, but its map may be old: try again";
+        Fault::new(Reason::StaleRoute, message).with(metadata::MAP_EPOCH, map.epoch())
+    })
 }
 
 /// Validates a request's query, if it has one. Fails with `STALE_ROUTE` if the node that has bound it

@@ -250,7 +250,8 @@ impl Forwarder for TestForwarder {
 pub(crate) struct Source {
     pub(crate) newer: Mutex<Option<v1::ShardMap>>,
     pub(crate) asked: AtomicUsize,
-    pub(crate) is_behind: AtomicBool,
+    /// What the controller says of any index, if not the same as the cache.
+    pub(crate) index_id: Mutex<Option<Result<Option<u32>, Fault>>>,
     cache: Arc<MapCache>,
     is_virtual: bool,
 }
@@ -268,8 +269,15 @@ impl MapSource for Source {
         Box::pin(std::future::ready(()))
     }
 
-    fn may_be_behind(&self) -> bool {
-        self.is_behind.load(Ordering::SeqCst)
+    fn index_id<'a>(
+        &'a self,
+        keyspace: &'a str,
+        name: &'a str,
+        _: tokio::time::Instant,
+    ) -> BoxFuture<'a, Result<Option<u32>, Fault>> {
+        let map = self.cache.current().unwrap();
+        let cached = map.keyspace(keyspace).and_then(|it| it.index(name).ok()).map(|it| it.id);
+        Box::pin(std::future::ready(self.index_id.lock().clone().unwrap_or(Ok(cached))))
     }
 }
 

@@ -148,6 +148,21 @@ async fn a_query_of_one_entity_needs_only_its_shard() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_index_is_unknown_only_if_the_controller_agrees() {
+    let nodes = Nodes::start().await;
+    let unreachable = Err(coracle_proto::reason::Fault::new(Reason::Unreachable, "a test"));
+    for (answer, reason) in [
+        (Ok(Some(2)), Reason::StaleRoute),
+        (unreachable, Reason::StaleRoute),
+        (Ok(None), Reason::IndexNotFound),
+    ] {
+        *nodes.two.source.index_id.lock() = Some(answer);
+        assert_eq!(found(&nodes.two, query(of_team(0))).await.unwrap_err().reason, reason);
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_fill_waits_for_an_open_keyspace_and_for_disk_space_but_a_drop_does_not() {
     let nodes = Nodes::start().await;
     let all = write_teams(&nodes.one, 100).await;
