@@ -77,6 +77,8 @@ const STEP_KEYS: u32 = 16;
 pub(crate) struct TestClock {
     base_ms: fn() -> u64,
     ahead_ms: AtomicI64,
+    /// Number of proposals that leaders refuse at once, as they do on a stalled disk.
+    pub(crate) refusals: AtomicUsize,
 }
 
 impl TestClock {
@@ -97,6 +99,14 @@ impl Clock for TestClock {
 
     fn check(&self) -> Result<(), GroupError> {
         Ok(())
+    }
+
+    fn timestamp_ms(&self) -> Result<u64, GroupError> {
+        let less = |left: usize| left.checked_sub(1);
+        match self.refusals.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+            Ok(_) => Err(GroupError::NotLeader { leader: None }),
+            Err(_) => Ok(self.now_ms()),
+        }
     }
 }
 
@@ -481,7 +491,8 @@ impl Nodes {
         }
         let real_dir = dir.as_ref().map(TempDir::path);
         let base_ms = if real_dir.is_some() { system_ms } else { testing::now_ms };
-        let clock = Arc::new(TestClock { base_ms, ahead_ms: AtomicI64::new(0) });
+        let (ahead_ms, refusals) = Default::default();
+        let clock = Arc::new(TestClock { base_ms, ahead_ms, refusals });
         let net = Arc::new(TestNet::default());
         let one = start(1, &map, real_dir, &net, &clock).await;
         let two = start(2, &map, real_dir, &net, &clock).await;

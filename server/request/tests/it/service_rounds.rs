@@ -7,10 +7,10 @@ use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
-use coracle_raft::command::{Action, Change, Entity, Operation, RequestId, Step, Write};
+use coracle_raft::command::{Action, Change, Claim, Entity, Operation, RequestId, Step, Write};
 use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::service_commit::{add, batch, commit, item, keys_on, stop_at, transfer, unlocked};
 use crate::service_harness::{Nodes, key_on, put};
@@ -152,6 +152,40 @@ async fn a_rival_whose_home_is_slow_starves_no_round() {
     };
     let rivals = join_all([keys_on(3, 4), keys_on(4, 4)].concat().into_iter().map(rival));
     tokio::select! { _ = rivals => {}, _ = join_all(keys_on(1, 8).into_iter().map(vote)) => {} }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lanes_pause_while_their_participant_leads_but_cannot_propose() {
+    // Lanes that never pause use these up, and so cannot stop the paused clock for good.
+    const REFUSALS: usize = 1_000;
+    let (nodes, counter) = (Nodes::start().await, key_on(2));
+    let (map, group) =
+        (nodes.one.map.current().unwrap(), nodes.one.host.group(ShardId(2)).unwrap());
+    let position = map.position_of(map.keyspace("").unwrap(), counter.as_bytes()).0;
+    let created_ms = nodes.one.router.now_ms();
+    let id = RequestId { client: 9, sequence: 1, created_ms, lowest_unanswered: 1 };
+    let step = async |action| {
+        let step = Step::at(Entity { keyspace: 1, position }, id, action);
+        group.step(step, Instant::now() + ENTRY * 100).await.unwrap();
+    };
+    // Both batches line up behind this reservation. Each is so heavy that it has a lane to itself.
+    step(Action::Reserve { claim: Claim { locks: true, writes: true }, is_patient: false }).await;
+    let heavy = v1::PutOperation { value: vec![7; 300 << 10].into(), ..Default::default() };
+    let send = async |home: String| {
+        let items = vec![item(&home, Kind::Put(heavy.clone()), None), add(&counter, 1)];
+        assert!(commit(&nodes.one, batch(items)).await.unwrap().applied);
+    };
+    let refuse = async {
+        sleep(ENTRY * 10).await;
+        nodes.clock.refusals.store(REFUSALS, Ordering::SeqCst);
+        step(Action::Release).await;
+        sleep(ENTRY * 10).await;
+        REFUSALS - nodes.clock.refusals.swap(0, Ordering::SeqCst)
+    };
+    let (_, refused) = tokio::join!(join_all(keys_on(1, 2).into_iter().map(send)), refuse);
+    assert!((2..REFUSALS / 10).contains(&refused), "{refused}");
+    assert_eq!(nodes.one.value(&counter).await.as_deref(), Some("2"));
     nodes.stop().await;
 }
 
