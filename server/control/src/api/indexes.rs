@@ -22,6 +22,12 @@ impl Api<'_> {
 
     pub(crate) async fn handle_drop_index(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::DropIndexRequest = decode(body)?;
+        if request.validate_only {
+            // Queries ask this, so it must not wait for a node that lacks the map.
+            let mut map = self.records.load().await?.map;
+            let id = KeyspaceId(named(&map, &request.keyspace)?.id);
+            return encode(&drop_index(&mut map, id, &request)?);
+        }
         self.change_indexes(&request.keyspace, |map, id| drop_index(map, id, &request)).await
     }
 

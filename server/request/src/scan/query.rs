@@ -74,7 +74,7 @@ async fn find_new(
     match router.parts.source.index_id(&keyspace.name, name, deadline).await {
         Ok(newest) if newest == known => return Err(refusal),
         // A wrong bound needs no controller, unless its index was just replaced.
-        Err(_) if known.is_some() => return Err(refusal),
+        Err(_) if known.is_some() => return find(router, request, ctx),
         _ => router.map().wait_for_newer(epoch, PUSH_WAIT.min(ctx.remaining())).await,
     };
     find(router, request, ctx).map_err(|fault| {
