@@ -7,13 +7,15 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_proto::v1::field_value::Kind;
+use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{index, v1};
+use coracle_server_request::call::Call;
 use coracle_server_request::call::context::RequestContext;
 use coracle_server_request::scan::Scan;
 use tokio::time::{Instant, sleep};
 
 use crate::service_commit::{batch, commit, item};
-use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
+use crate::service_harness::{Node, Nodes, key_on, open_rights, put, shard_map, shard_of, until};
 use crate::service_scan::{keys, pages};
 use crate::service_split::{newer, split};
 
@@ -150,14 +152,15 @@ async fn a_query_of_one_entity_needs_only_its_shard() {
 #[tokio::test(start_paused = true)]
 async fn an_index_is_unknown_only_if_the_controller_agrees() {
     let nodes = Nodes::start().await;
-    let unreachable = Err(coracle_proto::reason::Fault::new(Reason::Unreachable, "a test"));
+    let unreachable = Err(Fault::new(Reason::Unreachable, "a test"));
     for (answer, reason) in [
         (Ok(Some(2)), Reason::StaleRoute),
         (unreachable, Reason::StaleRoute),
         (Ok(None), Reason::IndexNotFound),
     ] {
         *nodes.two.source.index_id.lock() = Some(answer);
-        assert_eq!(found(&nodes.two, query(of_team(0))).await.unwrap_err().reason, reason);
+        let call = Call::lone(Operation::Scan(query(of_team(0))), RequestContext::client(None));
+        assert_eq!(nodes.two.door.check(&open_rights(), call).await.unwrap_err().reason, reason);
     }
     nodes.stop().await;
 }
