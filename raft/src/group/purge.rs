@@ -127,6 +127,11 @@ impl Group {
         self.snapshots.retained(self.raft_status.applied_and_purged().1, is_far_over)
     }
 
+    /// Returns whether a snapshot is on its way to a replica that answers.
+    pub fn sends_snapshot(&self) -> bool {
+        self.status().members.into_iter().any(|(id, _)| self.snapshots.is_advancing(id))
+    }
+
     /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.
     /// Returns that index.
     async fn flush_and_purge(

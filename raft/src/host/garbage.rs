@@ -77,6 +77,8 @@ impl Host {
                 scanned[&group.replica()].last_scan.elapsed() >= SCAN_INTERVAL + pause
                     && merge.merging.is_none()
                     && merge.frozen.is_none()
+                    // The checkpoint would keep the old files, and a next pass would reuse none.
+                    && !group.sends_snapshot()
             };
             // Pick the replica that has waited longest.
             let due = groups

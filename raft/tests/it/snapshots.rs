@@ -197,6 +197,31 @@ async fn a_waiting_snapshot_is_reported_and_starts_once_its_leader_has_dropped_o
     assert_eq!(host.space_waits(), []);
 }
 
+/// Its garbage is not collected meanwhile, which a dead follower must not bring about.
+#[tokio::test(start_paused = true)]
+async fn a_leader_sends_a_snapshot_only_while_its_receiver_answers() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    let (led, leader) = cluster.leader().expect("a leader");
+    let seconds_sending = async || {
+        let mut seconds = 0;
+        for _ in 0..60 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            seconds += u32::from(leader.sends_snapshot());
+        }
+        seconds
+    };
+    assert!(seconds_sending().await < 30);
+    // The 24 MiB then take 96 s.
+    cluster.nodes[&led].host.set_snapshot_rate(256 << 10);
+    cluster.restart(id, 2).await;
+    until("the transfer has begun", || cluster.nodes[&led].host.snapshot_bytes_sent() > 0).await;
+    assert_eq!(seconds_sending().await, 60);
+    assert!(seconds_sending().await < 60);
+    catch_up(&cluster, id).await;
+    assert_eq!(seconds_sending().await, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn failing_snapshots_are_retried_with_backoff() {
     let mut cluster = TestCluster::new().await;
