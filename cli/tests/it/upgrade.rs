@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
 /// The releases that have an archive.
-const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+const RELEASES: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")
@@ -120,8 +120,8 @@ impl Node {
         out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// Asserts that the node has exactly the `expected` keyspaces, with their settings and entries.
-    /// Entries that are `restored` have new versions, and may expire up to 30 s later.
+    /// Asserts that the node has exactly the `expected` keyspaces, with their settings, entries and
+    /// indexes. Entries that are `restored` have new versions, and may expire up to 30 s later.
     fn assert_has(&self, expected: &Value, restored: bool, case: &str) {
         let keyspaces = self.items(&["keyspace", "ls"]);
         assert_eq!(keyspaces.len(), expected.as_object().unwrap().len(), "{case}: {keyspaces:?}");
@@ -142,6 +142,17 @@ impl Node {
                 let late_ms = if restored { 30_000 } else { 0 };
                 let allowed = written..=written.map(|ms| ms + late_ms);
                 assert!(allowed.contains(&found), "{case} expires at {found:?}, not {written:?}");
+            }
+            for (index, keys) in expected[name]["indexes"].as_object().into_iter().flatten() {
+                // A restore fills its indexes anew.
+                let began = Instant::now();
+                while self.items(&["index", "ls", "-k", name]).iter().any(|it| it["filled"] != true)
+                {
+                    assert!(restored && began.elapsed() < TIMEOUT, "{case}: {name} is not filled");
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                let found = self.run(&["index", "query", index, "-k", name, "--keys-only"]);
+                assert_eq!(found, *keys, "{case}: index {index} of {name}");
             }
         }
     }
@@ -243,14 +254,15 @@ fn directories_of_every_release_open_whole_and_serve_everything_at_once() {
     for release in RELEASES {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["data"];
+        let active = if release == env!("CARGO_PKG_VERSION") { NEWEST } else { FLOOR };
         let node = Node::start(home.path(), &home.path().join("data"));
         node.assert_has(expected, false, release);
-        assert_eq!(node.items(&["upgrade", "status"])[0]["activeVersion"], FLOOR);
+        assert_eq!(node.items(&["upgrade", "status"])[0]["activeVersion"], active);
         let entry = &expected["default"]["entries"][0];
         let [key, version] =
             [&entry["key"]["utf8"], &entry["version"]].map(|it| it.as_str().unwrap());
         node.run(&["put", key, "before", "--if-version", version]);
-        assert_eq!(marked(&home.path().join("data")), FLOOR, "{release}");
+        assert_eq!(marked(&home.path().join("data")), active, "{release}");
         node.run(&["batch", "put floor-a 1", "put floor-b 2"]);
         let watch = ["watch", "--prefix", "floor-", "--with-snapshot", "--limit", "2"];
         assert!(node.run(&watch).contains("floor-"), "{release}");

@@ -4,9 +4,9 @@
 An archive is made once and never again. It holds:
 
 - `data/`: the directory of a one-node cluster that was killed. Its last writes are only in the log.
-  From 0.6.0, it has a queue, and a keyspace that a restore has filled.
+  From 0.6.0, it has a queue, and a keyspace that a restore has filled. From 0.7.0, it has indexes.
 - `backup/`: from 0.2.0, a backup. From 0.3.0, its last writes are only in deltas.
-- `expected.json`: the keyspaces and entries of both, as the release itself has read them.
+- `expected.json`: the keyspaces, entries and indexes of both, as the release itself has read them.
 
 The node runs in namespaces of its own, so that no file names the machine or one of its paths.
 """
@@ -52,6 +52,10 @@ def write(turn):
         for pair in "ab", "ac", "bc":
             run("batch", "-k", "orders", *(f"put {it}/{pair}{turn} paired" for it in pair))
         run("batch", *(f"put batch/{number}/{turn} spread" for number in range(16)))
+    if VERSION >= (0, 7):
+        for author in "ada", 17, True, ["left out"]:
+            append = "append", "-k", "orders", "chat/msg/", json.dumps({"by": author, "at": -turn})
+            run(*append, "--counter", "chat/last", "--expires-at", "2100-01-01T00:00Z")
     time.sleep(2)
 
 
@@ -72,7 +76,15 @@ def state():
         settings = {name: keyspace[name] for name in ("entity", "historyMs")}
         entries = items("scan", "-k", keyspace["name"], "--encoding", "escape")
         keyspaces[keyspace["name"]] = {"settings": settings, "entries": entries}
+        if VERSION >= (0, 7):
+            keyspaces[keyspace["name"]]["indexes"] = indexes(keyspace["name"])
     return keyspaces
+
+
+def indexes(keyspace):
+    """Returns the keys of each index, in its order."""
+    names = [index["name"] for index in items("index", "ls", "-k", keyspace)]
+    return {name: run("index", "query", name, "-k", keyspace, "--keys-only") for name in names}
 
 
 def fill():
@@ -81,6 +93,9 @@ def fill():
     run("init", "--nodes", "1", "--shards", "2", "--timeout", "60s")
     run("keyspace", "create", "orders", "--entity", "delimiter:/", "--history", "1h")
     run("keyspace", "create", "unused", "--entity", "prefix:4")
+    if VERSION >= (0, 7):
+        run("index", "create", "by-author", "$.by", "$.at", "--match", "*/msg/*", "-k", "orders")
+        run("index", "create", "by-turn", "key[1]", "entity", "-k", "orders")
     write(1)
     for shard in "1", "2":
         run("shard", "compact", shard)
