@@ -27,9 +27,6 @@ esac
 # openssl: an independent TLS client. deploy/tool needs the others.
 packages=(libclang-dev g++ make python3-venv debian-archive-keyring openssl ca-certificates curl zstd)
 
-# Needed by the npm package, unless Node.js is there already.
-node_tools=(nodejs npm)
-
 # Needed only by the console's tests and pictures.
 browser_tools=(chromium fonts-inter pngquant)
 
@@ -42,7 +39,6 @@ is_provided() {
       ;;
     g++) command -v "${CXX:-g++}" >/dev/null ;;
     python3-venv) python3 -c 'import ensurepip, venv' 2>/dev/null ;;
-    nodejs) command -v node >/dev/null ;;
     # These have no program to look for.
     ca-certificates | debian-archive-keyring | fonts-*) ;;
     *) command -v "$1" >/dev/null ;;
@@ -83,6 +79,15 @@ install_packages() {
   fi
   "${sudo[@]}" apt-get update -q >/dev/null
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# Debian's Node.js is too old, so this leaves the installation to the user.
+require_node() {
+  local found
+  found=$(node --version 2>/dev/null) || found=none
+  [[ $found =~ ^v([0-9]+) ]] && ((BASH_REMATCH[1] >= 26)) && command -v npm >/dev/null && return
+  die "this command needs Node.js 26 or later with npm (node on the PATH: $found).
+Install both from https://nodejs.org/en/download, and run again."
 }
 
 # Runs a cargo command on this checkout, under the path that all checkouts share.
@@ -148,7 +153,6 @@ build_for_speed() {
 # Prepares the Python and Node.js packages in the checkout; with a profile's directory, also their
 # native modules.
 develop() {
-  command -v npm >/dev/null || install_packages "${node_tools[@]}"
   client/develop "$cache" "$@"
 }
 
@@ -397,7 +401,6 @@ soak() {
 
 # Runs one of the checks of the console's page.
 check_console() {
-  command -v npm >/dev/null || install_packages "${node_tools[@]}"
   [[ $1 != test ]] || install_packages "${browser_tools[@]}"
   CORACLE_CACHE=$cache cli/console/check "$@"
 }
@@ -462,6 +465,12 @@ compare_client() {
 
 command="${1:-help}"
 [[ $# -gt 0 ]] && shift
+# The commands that use Node.js look for it before they build.
+case "$command ${1:-}" in
+  'test more' | 'test console' | 'test clients' | 'verify ' | 'verify scripts' | 'bench clients' | \
+    'jepsen clients' | 'jepsen standby' | 'jepsen traces' | 'jepsen transactions' | \
+    'clients '* | 'fix '* | 'soak '*) require_node ;;
+esac
 case "$command" in
   setup)
     use_profile dev

@@ -38,4 +38,7 @@ jobs:
             /usr/local/cargo/registry/cache
           key: bookworm-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'deploy/tool') }}
           restore-keys: bookworm-${{ runner.arch }}-
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run

@@ -30,11 +30,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      # Trusted publishing needs npm 11.5.1, which Debian and Node.js 22 lack.
       - if: matrix.environment == 'npm'
         uses: actions/setup-node@v6
         with:
-          node-version: 24
+          node-version: 26
       - run: ./x package download --tag="$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}

@@ -33,6 +33,9 @@ jobs:
           # The checks upgrade from the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: ./x package build pack check source --container --tag="$TAG"
       - uses: actions/upload-artifact@v6
         with:
@@ -74,6 +77,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: python3 -B deploy/package --only wheel,npm
       - uses: actions/upload-artifact@v6
         with:
@@ -97,6 +103,9 @@ jobs:
         with:
           pattern: "{glibc,musl,macos}-*"
           path: parts
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: ./x package merge proxy --tag="$TAG" --repository="$REPOSITORY" --from parts/*
       - uses: actions/upload-artifact@v6
         with:

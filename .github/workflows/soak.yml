@@ -27,6 +27,9 @@ jobs:
           # The part `upgrade` builds the commit of the release before.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: ./x soak --dir /tmp/soak
       - if: failure()
         uses: actions/upload-artifact@v6

@@ -12,7 +12,7 @@ from testbed import Testbed
 
 # The oldest and newest supported versions.
 PYTHON_VERSIONS = ("3.11", "3.15")
-NODE_VERSIONS = ("18.20.8", "26.15.1")
+NODE_VERSIONS = ("26.0.0", "26.15.1")
 
 # Longest wait for a package's own tests, in seconds. They take under a minute on an idle machine.
 SUITE_MAX = 600
@@ -26,26 +26,29 @@ def django(testbed: Testbed) -> str:
 
 def keyv(testbed: Testbed) -> str:
     """Runs `@keyv/test-suite`, with its iterator tests."""
-    return _jest(testbed, "keyv.test.js")
+    flags = ["run", "--hookTimeout=30000", "--no-cache", "--reporter=default", "--reporter=json"]
+    return _node_tests(testbed, "vitest", flags, ["keyv.test.mjs"])
 
 
 def jest(testbed: Testbed) -> str:
     """Runs two test files in one process, so that Jest loads the package twice."""
-    summary = _jest(testbed, "jest-cluster.test.js", "jest-memory.test.js")
+    # Without --forceExit, Jest exits only if no client keeps the process alive.
+    flags = ["--runInBand", "--no-watchman", "--transform={}", "--json"]
+    flags += [f"--cacheDirectory={testbed.directory}/jest"]
+    summary = _node_tests(testbed, "jest", flags, ["jest-cluster.test.js", "jest-memory.test.js"])
     testbed.cluster.expect_counter(COUNTER, int((testbed.directory / "increments").read_text()))
     return summary
 
 
-def _jest(testbed: Testbed, *files: str) -> str:
-    directory = testbed.directory
-    flags = ["--runInBand", "--testTimeout=30000", "--no-watchman", "--transform={}", "--json"]
-    flags += [f"--cacheDirectory={directory}/jest", f"--outputFile={directory}/report.json"]
-    # Without --forceExit, Jest exits only if no client keeps the process alive.
-    with testbed.node("jest", "../node_modules/jest/bin/jest.js", *flags, *files) as suite:
+def _node_tests(testbed: Testbed, runner: str, flags: list[str], files: list[str]) -> str:
+    """Runs Jest or Vitest, whose reports have the same format."""
+    output = testbed.directory / "report.json"
+    flags = [*flags, "--testTimeout=30000", f"--outputFile={output}"]
+    with testbed.node(runner, f"../node_modules/.bin/{runner}", *flags, *files) as suite:
         suite.finish()
-    report = json.loads((directory / "report.json").read_text())
+    report = json.loads(output.read_text())
     passed, total = report["numPassedTests"], report["numTotalTests"]
-    expect(report["numPassedTestSuites"] == len(files), f"Jest did not run all of {files}")
+    expect(report["numPassedTestSuites"] == len(files), f"{runner} did not run all of {files}")
     expect(passed == total, f"only {passed} of {total} tests ran")
     return f"{passed} tests passed"
 
@@ -65,9 +68,7 @@ def node_package(version: str, program: Path, directory: Path) -> str:
     """Runs the Node package's own tests on a version of Node."""
     package = environment.NODE_PACKAGE
     path = f"{environment.node_version(version)}{os.pathsep}{os.environ['PATH']}"
-    # Not through npm, whose own version may not run on this Node.
-    script = json.loads((package / "package.json").read_text())["scripts"]["test"]
-    command = ["sh", "-c", f"node --version && {script}"]
+    command = ["sh", "-c", "node --version && npm test --silent"]
     variables = {"CORACLE_PROGRAM": str(program), "PATH": path}
     with Process(command, directory / "node.log", variables, package) as suite:
         output = suite.finish(SUITE_MAX)

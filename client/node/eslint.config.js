@@ -9,7 +9,7 @@ module.exports = [
   configs.recommended,
   { files: ["**/*.js"], languageOptions: { sourceType: "commonjs" } },
   {
-    languageOptions: { ecmaVersion: 2022, globals: globals.node },
+    languageOptions: { globals: globals.node },
     rules: {
       eqeqeq: ["error", "always", { null: "ignore" }],
       "max-lines": ["error", 650],

@@ -41,7 +41,18 @@ import publish
 import release
 import source
 import target
-from host import CACHE, CHECKOUT, MACHINE, Failure, empty_directory, expect, install, run, say
+from host import (
+    CACHE,
+    CHECKOUT,
+    MACHINE,
+    Failure,
+    empty_directory,
+    expect,
+    install,
+    require_node,
+    run,
+    say,
+)
 
 PARTS = (
     *("build", "arrange", "pack", "check", "source", "cluster"),
@@ -251,6 +262,8 @@ def _run(options: argparse.Namespace) -> None:
         os.geteuid() == 0 or not needs_root,
         "`check` creates namespaces: run it as root, or run only `./x package build pack`",
     )
+    if "npm" in options.only and {"pack", "check"} & set(options.parts):
+        require_node()
     if options.container:
         machine.vacate_container()
     if "build" in options.parts:

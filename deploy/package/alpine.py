@@ -6,10 +6,13 @@ from pathlib import Path
 import check_clients
 from host import CHECKOUT, Failure, run, say, scratch_directory
 
-# Its rustup installs the version of rust-toolchain.toml.
-IMAGE = "rust:alpine"
+# Alpine's own Node.js depends on its release. rustup installs the version of rust-toolchain.toml.
+IMAGE = "node:26-alpine"
 SCRIPT = """\
-apk add build-base git nodejs npm python3
+apk add build-base git python3 rustup
+rustup-init -y --no-modify-path --profile minimal --default-toolchain none
+export PATH="$HOME/.cargo/bin:$PATH"
+rustup toolchain install
 python3 -B deploy/package --only wheel,npm --dist /dist --endpoint "$1" >&2
 """
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tools
-from host import CHECKOUT, Failure, Word, expect, require, retry, run, say, write
+from host import CHECKOUT, Failure, Word, expect, require_node, retry, run, say, write
 from release import Release
 
 # Limits each command, so that a hung client fails the check. Sized for a busy machine.
@@ -80,7 +80,7 @@ def wheel(release: Release, server: Server) -> None:
 
 def npm(release: Release, server: Server) -> None:
     """Checks the npm package."""
-    require(node="nodejs", npm="npm")
+    require_node()
     with _project() as project:
         directory = project.directory
         (directory / "bin").mkdir()
@@ -98,7 +98,7 @@ def npm(release: Release, server: Server) -> None:
         run("npm", "install", "--prefer-offline", "--no-audit", *compiler, cwd=directory)
         example = _first_example((installed / "README.md").read_text(), "js|ts")
         write(directory / "example.ts", example)
-        options = ["--strict", "--module", "nodenext", "--target", "es2022"]
+        options = ["--strict", "--module", "nodenext", "--target", "esnext"]
         project.run("node_modules/.bin/tsc", *options, "example.ts")
         _run_example(project, "node", "example.js", server)
 

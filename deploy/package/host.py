@@ -3,6 +3,7 @@
 import hashlib
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -21,6 +22,9 @@ CACHE = Path(os.environ.get("CORACLE_CACHE") or _USER_CACHE / "coracle").resolve
 # The architecture as Linux and rpm name it, and as Debian and OCI do.
 MACHINE = platform.machine().replace("arm64", "aarch64")
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+# As `engines` in client/node/package.json.
+NODE_MAJOR_MIN = 26
 
 Word = str | Path
 
@@ -97,6 +101,17 @@ def require(**packages: str) -> None:
     if missing:
         expect(shutil.which("dpkg-query"), f"install {', '.join(missing)} and run again")
         install(*missing.values())
+
+
+def require_node() -> None:
+    """Fails without a recent Node.js and npm. Debian's are too old to install them."""
+    found = run("node", "--version").strip() if shutil.which("node") else "none"
+    major = re.match(r"v(\d+)", found)
+    expect(
+        major and int(major[1]) >= NODE_MAJOR_MIN and shutil.which("npm"),
+        f"the npm package needs Node.js {NODE_MAJOR_MIN} or later with npm (node on the PATH: "
+        f"{found}): install both from https://nodejs.org/en/download",
+    )
 
 
 def sha256(path: Path) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import target
-from host import ARCHITECTURES, expect, require, run, say, scratch_directory, write
+from host import ARCHITECTURES, expect, require_node, run, say, scratch_directory, write
 from release import Release
 
 
@@ -51,7 +51,7 @@ def missing(release: Release) -> list[str]:
 
 
 def _join_npm(packages: Sequence[Path], directory: Path, repository: str | None) -> None:
-    require(node="nodejs", npm="npm")
+    require_node()
     with scratch_directory() as scratch:
         for package in packages:
             run("tar", "--no-same-owner", "-xzf", package, "-C", scratch)

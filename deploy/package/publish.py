@@ -11,7 +11,17 @@ from urllib.parse import urlsplit
 
 import image
 import tools
-from host import CHECKOUT, expect, install, require, run, say, scratch_directory, write
+from host import (
+    CHECKOUT,
+    expect,
+    install,
+    require,
+    require_node,
+    run,
+    say,
+    scratch_directory,
+    write,
+)
 from release import Release
 
 # The login for a registry of images. Without it, skopeo and Helm use their own.
@@ -76,7 +86,7 @@ def upload_wheels(release: Release, registry: str) -> None:
 
 def upload_npm(release: Release, registry: str) -> None:
     """Uploads the npm package."""
-    require(node="nodejs", npm="npm")
+    require_node()
     run("npm", "publish", f"--registry={registry}", release.verified("npm"), live=True)
     say(f"published {release.file('npm').name} at {registry}")
 

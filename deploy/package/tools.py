@@ -5,7 +5,7 @@ import importlib.util
 import sys
 from pathlib import Path
 
-from host import CACHE, install, require, run, say, write
+from host import CACHE, install, require_node, run, say, write
 
 PYTHON_PINS = ("maturin==1.17.0", "wheel==0.48.0", "mypy==2.5.0")
 
@@ -31,5 +31,5 @@ def venv(directory: Path) -> Path:
 
 def npm_ci(project: Path) -> None:
     """Installs the development dependencies of a project's lock file."""
-    require(node="nodejs", npm="npm")
+    require_node()
     run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", cwd=project)

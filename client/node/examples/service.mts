@@ -51,10 +51,8 @@ export async function log(orders: Keyspace, id: number, user: string): Promise<s
   const counter: string = key(id, "events");
   const options = { counter, expiresAtMs: (await orders.get(key(id, "state")))?.expiresAtMs };
   await orders.append(key(id, "event", ""), JSON.stringify({ user, at: Date.now() }), options);
-  const keys: string[] = [];
   const events = (await orders.snapshot()).index("by-user").scan(user);
-  for await (const item of events.with({ reverse: true, limit: 9 })) keys.push(item.key);
-  return keys;
+  return Array.fromAsync(events.with({ reverse: true, limit: 9 }), (item) => item.key);
 }
 
 /** Returns one page of names, and the token of the next. */

@@ -14,7 +14,6 @@ const { invalid } = require("./errors.js");
 const DURATION_MS_MAX = 100 * 365 * 86_400_000;
 /** The nodes take a lower expiry for a mistake, such as seconds. This one passed in 2001. */
 const EXPIRY_MS_MIN = 1e12;
-const LONE_SURROGATE = /\p{Surrogate}/u;
 
 /**
  * Describes a refused argument. Text is not quoted, since it may be a secret.
@@ -32,7 +31,7 @@ function refuse(name, expected, value) {
 function text(value, name) {
   if (typeof value !== "string") throw refuse(name, "a string", value);
   // Encoding would replace it, so that different keys would become the same.
-  if (LONE_SURROGATE.test(value)) {
+  if (!value.isWellFormed()) {
     throw invalid(`${name} has a lone surrogate, which UTF-8 cannot hold: pass a Buffer`);
   }
   return value;
@@ -406,22 +405,20 @@ function list(items, name) {
   return Array.from(/** @type {Iterable<unknown>} */ (items));
 }
 
-module.exports = {
-  DURATION_MS_MAX,
-  RULES,
-  amount,
-  base64url,
-  bytes,
-  duration,
-  fieldValue,
-  flag,
-  keyPart,
-  list,
-  own,
-  positiveDuration,
-  rules,
-  storable,
-  text,
-  whole,
-  withOptions,
-};
+exports.DURATION_MS_MAX = DURATION_MS_MAX;
+exports.RULES = RULES;
+exports.amount = amount;
+exports.base64url = base64url;
+exports.bytes = bytes;
+exports.duration = duration;
+exports.fieldValue = fieldValue;
+exports.flag = flag;
+exports.keyPart = keyPart;
+exports.list = list;
+exports.own = own;
+exports.positiveDuration = positiveDuration;
+exports.rules = rules;
+exports.storable = storable;
+exports.text = text;
+exports.whole = whole;
+exports.withOptions = withOptions;

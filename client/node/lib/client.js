@@ -98,4 +98,5 @@ class Client extends Keyspace {
   }
 }
 
-module.exports = { Client, memoryClusters };
+exports.Client = Client;
+exports.memoryClusters = memoryClusters;

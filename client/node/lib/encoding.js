@@ -162,4 +162,5 @@ class Reader {
   }
 }
 
-module.exports = { Reader, Writer };
+exports.Reader = Reader;
+exports.Writer = Writer;

@@ -86,4 +86,6 @@ function exact(counter) {
   throw new CoracleError({ kind: "TooLarge", message, outcome: "applied" });
 }
 
-module.exports = { CoracleError, exact, invalid };
+exports.CoracleError = CoracleError;
+exports.exact = exact;
+exports.invalid = invalid;

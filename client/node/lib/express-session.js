@@ -208,4 +208,4 @@ function report(callback, work) {
   );
 }
 
-module.exports = { SessionStore };
+exports.SessionStore = SessionStore;

@@ -559,4 +559,11 @@ class Subscription {
   }
 }
 
-module.exports = { Delivery, Queue, Subscription, Task, Work, follow, named, watch };
+exports.Delivery = Delivery;
+exports.Queue = Queue;
+exports.Subscription = Subscription;
+exports.Task = Task;
+exports.Work = Work;
+exports.follow = follow;
+exports.named = named;
+exports.watch = watch;

@@ -1,4 +1,5 @@
-// Exports the package's API. Node.js finds these names for `import` only in a literal like this.
+// Exports the package's API. Every file assigns to `exports` name by name, because TypeScript takes
+// a class in an object literal for a value without a type.
 "use strict";
 
 const { Client } = require("./client.js");
@@ -59,30 +60,28 @@ const { AppendNumber, Transaction } = require("./transaction.js");
 /** @typedef {import("./results.js").Stats} Stats */
 /** @typedef {import("./results.js").WriteResult} WriteResult */
 
-module.exports = {
-  Append,
-  AppendNumber,
-  Change,
-  Check,
-  Client,
-  CoracleError,
-  Delete,
-  Delivery,
-  Election,
-  Entry,
-  Increment,
-  Index,
-  KeyValue,
-  Keyspace,
-  Lock,
-  Push,
-  Put,
-  Queue,
-  Snapshot,
-  Subscription,
-  Task,
-  Touch,
-  Transaction,
-  key,
-  splitKey,
-};
+exports.Append = Append;
+exports.AppendNumber = AppendNumber;
+exports.Change = Change;
+exports.Check = Check;
+exports.Client = Client;
+exports.CoracleError = CoracleError;
+exports.Delete = Delete;
+exports.Delivery = Delivery;
+exports.Election = Election;
+exports.Entry = Entry;
+exports.Increment = Increment;
+exports.Index = Index;
+exports.KeyValue = KeyValue;
+exports.Keyspace = Keyspace;
+exports.Lock = Lock;
+exports.Push = Push;
+exports.Put = Put;
+exports.Queue = Queue;
+exports.Snapshot = Snapshot;
+exports.Subscription = Subscription;
+exports.Task = Task;
+exports.Touch = Touch;
+exports.Transaction = Transaction;
+exports.key = key;
+exports.splitKey = splitKey;

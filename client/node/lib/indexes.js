@@ -125,4 +125,4 @@ class Index {
   }
 }
 
-module.exports = { Index };
+exports.Index = Index;

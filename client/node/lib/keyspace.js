@@ -595,4 +595,4 @@ async function* summed(steps) {
   for await (const step of steps) yield { ...step, deleted: (deleted += step.deleted) };
 }
 
-module.exports = { Keyspace };
+exports.Keyspace = Keyspace;

@@ -1,4 +1,7 @@
-// Stores the entries of Keyv 5, and with it those of cache-manager and NestJS.
+// Stores the entries of Keyv 5 and 6, and with it those of cache-manager and NestJS.
+//
+// It takes a TTL and no time of expiry, so Keyv 6 wraps it in its `KeyvBridgeAdapter`. That leaves
+// namespaces to the store only if the store has `setMany`, `hasMany` and `deleteMany`.
 "use strict";
 
 const { EventEmitter } = require("node:events");
@@ -27,7 +30,7 @@ class KeyvCoracle extends EventEmitter {
     if (!(kv instanceof Keyspace)) throw invalid("pass a Client or keyspace: new KeyvCoracle(kv)");
     this.#kv = kv;
     this.#prefix = String(withOptions({ prefix: "keyv/" }, options, OPTIONS).prefix);
-    /** Keyv offers `iterator()` only for dialects on its own list, so this names one. */
+    /** Keyv 5 offers `iterator()` only for dialects on its own list, so this names one. */
     this.opts = { dialect: "redis", url: "" };
     /** The namespace, which Keyv sets. @type {string | undefined} */
     this.namespace = undefined;
@@ -66,6 +69,17 @@ class KeyvCoracle extends EventEmitter {
   }
 
   /**
+   * Stores many serialized entries, but not atomically. Of several with one key, the last counts.
+   * @param {{ key: string, value: string, ttl?: number | undefined }[]} entries
+   * @returns {Promise<boolean[]>} True for each entry.
+   */
+  async setMany(entries) {
+    const last = new Map(entries.map((entry) => [entry.key, entry]));
+    await Promise.all(last.values().map(({ key, value, ttl }) => this.set(key, value, ttl)));
+    return entries.map(() => true);
+  }
+
+  /**
    * Deletes an entry. Of concurrent calls, only one finds that it existed.
    * @param {string} key
    * @returns {Promise<boolean>} Whether it existed.
@@ -77,10 +91,11 @@ class KeyvCoracle extends EventEmitter {
   /**
    * Deletes many entries.
    * @param {string[]} keys
-   * @returns {Promise<boolean>} Whether all existed.
+   * @returns {Promise<boolean | boolean[]>} Whether each existed; one answer if all have the same.
    */
   async deleteMany(keys) {
-    return (await Promise.all(keys.map((key) => this.delete(key)))).every(Boolean);
+    const existed = await Promise.all(keys.map((key) => this.delete(key)));
+    return new Set(existed).size > 1 ? existed : existed.every(Boolean);
   }
 
   /**
@@ -127,4 +142,4 @@ class KeyvCoracle extends EventEmitter {
   }
 }
 
-module.exports = { KeyvCoracle };
+exports.KeyvCoracle = KeyvCoracle;

@@ -261,4 +261,6 @@ async function acquire(handle, keyspace, fields) {
   return grant && new Lock(handle, grant, keyspace);
 }
 
-module.exports = { Election, Lock, acquire };
+exports.Election = Election;
+exports.Lock = Lock;
+exports.acquire = acquire;

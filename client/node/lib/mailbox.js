@@ -309,4 +309,5 @@ function mailbox() {
   return (shared ??= new Mailbox());
 }
 
-module.exports = { mailbox, unwrap };
+exports.mailbox = mailbox;
+exports.unwrap = unwrap;

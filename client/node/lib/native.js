@@ -107,4 +107,5 @@ function callNative(method) {
   }
 }
 
-module.exports = { callNative, load };
+exports.callNative = callNative;
+exports.load = load;

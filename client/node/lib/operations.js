@@ -159,16 +159,14 @@ function operationFields(operation) {
   throw invalid("a batch takes operations such as new Put(key, value) and new Delete(key)");
 }
 
-module.exports = {
-  Append,
-  Check,
-  Delete,
-  Increment,
-  Operation,
-  Push,
-  Put,
-  Touch,
-  appendFields,
-  incrementFields,
-  operationFields,
-};
+exports.Append = Append;
+exports.Check = Check;
+exports.Delete = Delete;
+exports.Increment = Increment;
+exports.Operation = Operation;
+exports.Push = Push;
+exports.Put = Put;
+exports.Touch = Touch;
+exports.appendFields = appendFields;
+exports.incrementFields = incrementFields;
+exports.operationFields = operationFields;

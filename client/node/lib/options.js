@@ -294,5 +294,3 @@
  */
 
 /** @typedef {Settings & Freshness} ClientOptions */
-
-module.exports = {};

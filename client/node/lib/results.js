@@ -1,4 +1,6 @@
 // Defines the values that successful calls return.
+// The reference gives every entry point `Buffer`: TypeScript loads no global types by itself.
+/// <reference types="node" preserve="true" />
 "use strict";
 
 const { Buffer } = require("node:buffer");
@@ -268,4 +270,6 @@ function utf8(bytes) {
  * @property {Change | null} change Null if its value has nearly 1 MiB, or it was not stored.
  */
 
-module.exports = { Change, Entry, KeyValue };
+exports.Change = Change;
+exports.Entry = Entry;
+exports.KeyValue = KeyValue;

@@ -72,4 +72,4 @@ class Snapshot {
   }
 }
 
-module.exports = { Snapshot };
+exports.Snapshot = Snapshot;

@@ -130,4 +130,4 @@ class MemoryCluster {
   }
 }
 
-module.exports = { MemoryCluster };
+exports.MemoryCluster = MemoryCluster;

@@ -73,4 +73,4 @@ function beginSpan(fields) {
   };
 }
 
-module.exports = { beginSpan };
+exports.beginSpan = beginSpan;

@@ -344,4 +344,6 @@ async function transact(handle, begin, body) {
   }
 }
 
-module.exports = { AppendNumber, Transaction, transact };
+exports.AppendNumber = AppendNumber;
+exports.Transaction = Transaction;
+exports.transact = transact;

@@ -10,12 +10,6 @@ const { inMemory } = require("./support.js");
 
 const INVALID = { kind: "InvalidArgument", outcome: "not_applied" };
 
-async function collect(items) {
-  const all = [];
-  for await (const item of items) all.push(item);
-  return all;
-}
-
 test("a Redis URL is refused without showing its password", () => {
   const message = /^(?!.*secret).*Redis URL/;
   assert.throws(() => new Client("redis://:secret@127.0.0.1:7400"), { ...INVALID, message });
@@ -28,7 +22,7 @@ test("an entry converts to its value, and shows text in JSON", async (t) => {
   const [ten, nine, large, bytes] = await kv.multiGet(Object.keys(values));
   assert.deepEqual([Number(ten), ten > 3, ten > nine, `${ten}`], [10, true, true, "10"]);
   assert.deepEqual([BigInt(large), `${bytes}`], [9007199254740993n, "\ufffd"]);
-  const parsed = JSON.parse(JSON.stringify([ten, bytes, ...(await collect(kv.scan()))]));
+  const parsed = JSON.parse(JSON.stringify([ten, bytes, ...(await Array.fromAsync(kv.scan()))]));
   assert.deepEqual(parsed[0], { value: "10", version: ten.version, expiresAtMs: null });
   assert.deepEqual(Buffer.from(parsed[1].value), values.d);
   assert.deepEqual([parsed[2].key, parsed[2].value], ["a", "10"]);
@@ -50,7 +44,7 @@ test("values come back as bytes, text and JSON", async (t) => {
 
   const binary = Buffer.from([0xff, 0]);
   await kv.put(binary, binary);
-  const [item] = await collect(kv.scan({ prefix: binary }));
+  const [item] = await Array.fromAsync(kv.scan({ prefix: binary }));
   assert.deepEqual([item.keyBytes, item.value], [binary, binary]);
   assert.throws(() => item.key, /keyBytes/);
   assert.throws(() => item.text, /not UTF-8/);
@@ -176,7 +170,7 @@ test("scans and deletes cover their range, and resume", async (t) => {
   const keys = Array.from({ length: 40 }, (_, index) => `k/${10 + index}`);
   await Promise.all([...keys, "other"].map((key) => kv.put(key, "v".repeat(2_000))));
   const scanned = async (client, options) =>
-    (await collect(client.scan(options))).map((item) => item.key);
+    (await Array.fromAsync(client.scan(options))).map((item) => item.key);
   assert.deepEqual(await scanned(kv, { start: "k/11", end: "k/13" }), ["k/11", "k/12"]);
   assert.deepEqual(await scanned(kv, { reverse: true, limit: 2 }), ["other", "k/49"]);
 
@@ -187,7 +181,9 @@ test("scans and deletes cover their range, and resume", async (t) => {
 
   const { value: first } = await kv.deleteRangeSteps({ prefix: "k/" }).next();
   await kv.put("k/later", "survives");
-  const steps = await collect(kv.deleteRangeSteps({ prefix: "k/", resume: first.resumeToken }));
+  const steps = await Array.fromAsync(
+    kv.deleteRangeSteps({ prefix: "k/", resume: first.resumeToken }),
+  );
   assert.equal(steps.at(-1).resumeToken, null);
   assert.deepEqual(await scanned(kv), ["k/later", "other"]);
   assert.equal((await kv.deleteRange({ start: "zz", all: true })).deleted, 0);
@@ -241,7 +237,7 @@ test("a buffer may change as soon as the call returns", async (t) => {
   assert.equal((await kv.get("a")).text, "1");
   await kv.batch([operation]);
   assert.deepEqual(
-    (await collect(scan)).map((item) => item.key + item.text),
+    (await Array.fromAsync(scan)).map((item) => item.key + item.text),
     ["a1"],
   );
 });

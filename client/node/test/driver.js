@@ -65,9 +65,7 @@ const CALLS = {
     return { batch: { ...done, results: done.results.map(operationResult) } };
   },
   async scan(kv, options) {
-    const pairs = [];
-    for await (const item of kv.scan(options)) pairs.push(pair(item));
-    return { pairs };
+    return { pairs: await Array.fromAsync(kv.scan(options), (item) => pair(item)) };
   },
   delete_range: async (kv, options) => ({ deleted: await kv.deleteRange(options) }),
   async transact(kv, { keys, operations, key, ...options }) {

@@ -134,23 +134,35 @@ test("a save loses against a logout since its session was read, but not against 
 
 test("Keyv's namespaces are separate, and its entries expire", async (t) => {
   const { cluster, kv } = inMemory(t);
-  const open = (namespace) =>
-    new Keyv({ store: new KeyvCoracle(kv), namespace, useKeyPrefix: false });
+  const open = (namespace) => new Keyv({ store: new KeyvCoracle(kv), namespace });
   const [outer, inner] = [open("a"), open("a/b")];
   await outer.set("b/k", 1);
   await inner.set("k", 2);
   await inner.set("brief", 3, HOUR_MS);
   cluster.advance(2 * HOUR_MS);
   assert.deepEqual(await inner.get(["k", "brief"]), [2, undefined]);
-  const listed = [];
-  for await (const pair of outer.iterator()) listed.push(pair);
-  assert.deepEqual(listed, [["b/k", 1]]);
-  await outer.clear();
+  assert.deepEqual(await Array.fromAsync(outer.iterator()), [["b/k", 1]]);
+  await Promise.all([outer.clear(), open(undefined).clear()]);
   assert.deepEqual([await outer.has("b/k"), await inner.has("k")], [false, true]);
   assert.deepEqual((await Promise.all([inner.delete("k"), inner.delete("k")])).sort(), [
     false,
     true,
   ]);
+});
+
+test("Keyv sets and deletes many entries, with a result for each", async (t) => {
+  const { cluster, kv } = inMemory(t);
+  const cache = new Keyv({ store: new KeyvCoracle(kv), namespace: "users" });
+  const entries = [
+    { key: "a", value: 1, ttl: HOUR_MS },
+    { key: "brief", value: 2, ttl: HOUR_MS },
+    { key: "a", value: 3 },
+  ];
+  assert.deepEqual(await cache.setMany(entries), [true, true, true]);
+  cluster.advance(2 * HOUR_MS);
+  assert.deepEqual(await cache.getMany(["a", "brief"]), [3, undefined]);
+  assert.deepEqual(await cache.deleteMany(["brief", "a"]), [false, true]);
+  assert.deepEqual(await cache.deleteMany(["brief", "a"]), [false, false]);
 });
 
 test("an expiry in the far future is stored, and one that is no date is refused", async (t) => {

@@ -134,9 +134,13 @@ test("a release rejects after a loss, but a block keeps its own error", async (t
   assert.equal(await (await kv.lock("lock")).run(() => 7), 7);
   const own = new Error("sold out");
   const loss = { kind: "ConditionFailed", reason: "LOCK_LOST", message: /"lock" .* was lost/ };
+  const leaveBlock = async (lock) => {
+    await using held = lock;
+    return held.token;
+  };
   for (const [end, expected] of [
     [(lock) => lock.release(), loss],
-    [(lock) => lock[Symbol.asyncDispose](), loss],
+    [leaveBlock, loss],
     [(lock) => lock.run(() => 7), loss],
     [(lock) => lock.run(() => Promise.reject(own)), own],
   ]) {

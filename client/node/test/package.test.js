@@ -2,6 +2,7 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
 const fs = require("node:fs");
 const path = require("node:path");
 const { test } = require("node:test");
@@ -23,20 +24,14 @@ test("a bundle without the native module names the remedy", (t) => {
   assert.throws(() => require(path.join(copy, "native.js")).load(), /mark coracle-kv as external/);
 });
 
-test("the declarations keep the documentation", () => {
-  const ts = require("typescript");
-  const declarations = {};
-  const options = { allowJs: true, declaration: true, emitDeclarationOnly: true, noCheck: true };
-  const sources = ["keyspace", "options", "errors"].map((name) => `${PACKAGE}/lib/${name}.js`);
-  ts.createProgram(sources, {
-    ...options,
-    target: ts.ScriptTarget.ES2022,
-    noLib: true,
-    types: [],
-  }).emit(undefined, (file, text) => (declarations[path.basename(file, ".d.ts")] = text));
-  assert.match(declarations.keyspace, /Reads a key\.[^]*?\*\/\s+get\(/);
-  assert.match(declarations.options, /Only if the key has this version\.\s+\*\/\s+ifVersion\?/);
-  assert.match(declarations.errors, /Whether the write took effect.*\*\/\s+outcome/);
+test("the declarations keep the documentation", (t) => {
+  const types = project(t);
+  execFileSync("node_modules/.bin/tsc", ["--outDir", types], { cwd: PACKAGE });
+  const declared = (name) => fs.readFileSync(path.join(types, `${name}.d.ts`), "utf8");
+  assert.match(declared("keys"), /Joins parts with[^]*?\*\/\s+declare const key:/);
+  assert.match(declared("keyspace"), /Reads a key\.[^]*?\*\/\s+get\(/);
+  assert.match(declared("options"), /Only if the key has this version\.\s+\*\/\s+ifVersion\?/);
+  assert.match(declared("errors"), /Whether the write took effect.*\*\/\s+outcome/);
 });
 
 test("the package works when it is loaded again, as by Jest for each test file", async (t) => {

@@ -1,6 +1,7 @@
 // Sends one put with OpenTelemetry's SDK, and prints its span for `coracle-jepsen traces`.
 "use strict";
 
+const { trace } = require("@opentelemetry/api");
 const sdk = require("@opentelemetry/sdk-trace-base");
 const { Client } = require("../lib/index.js");
 
@@ -9,7 +10,7 @@ async function main() {
   const provider = new sdk.BasicTracerProvider({
     spanProcessors: [new sdk.SimpleSpanProcessor(exporter)],
   });
-  provider.register();
+  trace.setGlobalTracerProvider(provider);
   const client = new Client(process.argv[2]);
   await client.put("secret-key", "secret-value");
   await client.close();
