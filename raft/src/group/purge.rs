@@ -127,9 +127,9 @@ impl Group {
         self.snapshots.retained(self.raft_status.applied_and_purged().1, is_far_over)
     }
 
-    /// Returns whether a snapshot is on its way to a replica that answers.
+    /// Returns whether a snapshot is on its way to a replica that has lately taken some of it.
     pub fn sends_snapshot(&self) -> bool {
-        self.status().members.into_iter().any(|(id, _)| self.snapshots.is_advancing(id))
+        self.snapshots.is_sending()
     }
 
     /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.

@@ -44,7 +44,7 @@ impl Host {
         for group in &groups {
             // Without space for the flush, earlier thresholds may still free some.
             if !matches!(group.with_state(|state| state.flush_for_garbage()).await, Ok(false)) {
-                collected = collected.max(self.collect_garbage(group).await);
+                collected = collected.max(self.collect_garbage(group, || false).await);
             }
         }
         collected

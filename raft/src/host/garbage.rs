@@ -86,16 +86,20 @@ impl Host {
                 .filter(is_due)
                 .min_by_key(|group| scanned[&group.replica()].last_scan);
             let Some(group) = due else { continue };
-            self.collect_garbage(group).await;
+            self.collect_garbage(group, || group.sends_snapshot()).await;
             if let Some(scanned) = scanned.get_mut(&group.replica()) {
                 scanned.last_scan = Instant::now();
             }
         }
     }
 
-    /// Compacts the ranges of a replica that are worth it. A range that fails does not hold up the
-    /// others, which may free the space that it needs.
-    pub(super) async fn collect_garbage(&self, group: &Group) -> Collected {
+    /// Compacts the ranges of a replica that are worth it, until it `must_stop`. A range that fails
+    /// does not hold up the others, which may free the space that it needs.
+    pub(super) async fn collect_garbage(
+        &self,
+        group: &Group,
+        must_stop: impl Fn() -> bool,
+    ) -> Collected {
         let ranges = match group.garbage_ranges().await {
             Ok(ranges) => ranges,
             Err(error) => {
@@ -105,6 +109,9 @@ impl Host {
         };
         let (before, mut collected) = (group.state().store_bytes(), Collected::Nothing);
         for range in ranges {
+            if must_stop() {
+                break;
+            }
             let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { break };
             collected = collected.max(match group.compact_range(range, self.room()).await {
                 Ok(()) => Collected::Garbage,

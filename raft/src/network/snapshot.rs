@@ -39,6 +39,9 @@ const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
 const STAGED_TTL: Duration = Duration::from_secs(3_600);
 /// Time for which the entries after a snapshot are retained once it is installed.
 const RETAIN_AFTER: Duration = Duration::from_secs(10);
+/// Longest pause between chunks after which a snapshot still counts as being sent. It covers the
+/// start of another pass, and a restart of the receiver.
+const SENDING_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
 pub(crate) const CHECKPOINT_TTL: Duration = Duration::from_secs(10);
 
@@ -207,6 +210,8 @@ pub(crate) struct Snapshots {
     abandoned: Mutex<BTreeMap<u64, u64>>,
     /// The last checkpoint sent and its send time, cached for retries.
     last_sent: Mutex<Option<(Instant, Arc<CheckpointDir>)>>,
+    /// When a receiver last acknowledged a chunk.
+    last_chunk: Mutex<Option<Instant>>,
 }
 
 struct Receiving {
@@ -286,6 +291,7 @@ impl Snapshots {
             purged: AtomicU64::new(0),
             abandoned: Mutex::default(),
             last_sent: Mutex::default(),
+            last_chunk: Mutex::default(),
         }
     }
 
@@ -295,6 +301,11 @@ impl Snapshots {
             let is_overdue = it.waits_since.is_some_and(|since| since.elapsed() >= CHUNK_TIMEOUT);
             it.replica == replica && it.installed_at.is_none() && !is_overdue
         })
+    }
+
+    /// Returns whether a receiver has acknowledged a chunk within [`SENDING_PAUSE_MAX`].
+    pub(crate) fn is_sending(&self) -> bool {
+        self.last_chunk.lock().is_some_and(|at| at.elapsed() < SENDING_PAUSE_MAX)
     }
 
     /// Returns the lowest index after which current or recent snapshot receivers need the log.

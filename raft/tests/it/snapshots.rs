@@ -211,12 +211,13 @@ async fn a_leader_sends_a_snapshot_only_while_its_receiver_answers() {
         }
         seconds
     };
-    assert!(seconds_sending().await < 30);
+    assert_eq!(seconds_sending().await, 0);
     // The 24 MiB then take 96 s.
     cluster.nodes[&led].host.set_snapshot_rate(256 << 10);
     cluster.restart(id, 2).await;
     until("the transfer has begun", || cluster.nodes[&led].host.snapshot_bytes_sent() > 0).await;
     assert_eq!(seconds_sending().await, 60);
+    assert_eq!(seconds_sending().await, 60, "another pass could still follow");
     assert!(seconds_sending().await < 60);
     catch_up(&cluster, id).await;
     assert_eq!(seconds_sending().await, 0);
