@@ -493,7 +493,7 @@ impl NodeContext {
         let identity = tokio::select! {
             () = self.stop.cancelled() => return None,
             identity = self.data_dir.joined() => identity,
-            never = self.log_claims() => match never {},
+            never = self.log_claims() => never,
         };
         let member = match Member::begin(identity.clone(), &self).await {
             Ok(member) => member,

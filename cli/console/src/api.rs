@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -318,7 +317,7 @@ impl Api {
             }
         });
         let chunks = futures_util::stream::poll_fn(move |context| {
-            received.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, Infallible>))
+            received.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, !>))
         });
         response(StatusCode::OK, "application/x-ndjson", Body::from_stream(chunks))
     }

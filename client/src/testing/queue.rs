@@ -2,7 +2,6 @@
 //! Each call scans the queue from its start.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -175,7 +174,7 @@ impl Model {
         let Ok(task) = by.find(queue, |key| {
             let stored = self.lookup(keyspace, key, u64::MAX);
             let live = stored.filter(|stored| !stored.is_absent_at(self.now_version()));
-            Ok::<_, Infallible>(live.map(|stored| stored.entry()))
+            Ok::<_, !>(live.map(|stored| stored.entry()))
         });
         task
     }

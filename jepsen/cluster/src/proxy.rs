@@ -6,7 +6,6 @@
 
 mod random;
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
@@ -210,7 +209,7 @@ impl Handler {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32);
-        let incoming = stream::iter([Ok::<_, Infallible>(far)]);
+        let incoming = stream::iter([Ok::<_, !>(far)]);
         server.serve_with_incoming(self, incoming).await.map_err(io::Error::other)?;
         tokio::select! {
             biased;
@@ -226,10 +225,10 @@ impl Handler {
 
 impl Service<HttpRequest<Body>> for Handler {
     type Response = HttpResponse<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<HttpResponse<Body>, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<HttpResponse<Body>, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -76,7 +76,7 @@ fn the_bucket_lacks_at_most_15_s_after_an_election_or_a_coordinators_death() {
                 (client.keyspace("bank"), start_backup(cluster, &client).await);
             let acknowledged = RefCell::new(Vec::new());
             let write = async {
-                for n in 0_u64.. {
+                for n in 0..u64::MAX {
                     if let Ok(written) = keyspace.put(format!("k{n}"), "v").await {
                         acknowledged.borrow_mut().push((written.version.0, Instant::now()));
                     }

@@ -177,7 +177,7 @@ impl Admission {
     ) -> Result<Permit, Fault> {
         let room = |current: usize| requests.min(self.requests_max.saturating_sub(current));
         let add = |current| Some(current + room(current)).filter(|sum| *sum > current);
-        let before = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        let before = self.requests.try_update(Ordering::AcqRel, Ordering::Acquire, add);
         let admitted = before.map_or(0, room);
         if admitted < requests {
             self.refused.fetch_add(requests - admitted, Ordering::Relaxed);
@@ -260,7 +260,7 @@ impl Reservation {
         let max = self.admission.bytes_max;
         let add =
             |reserved: u64| reserved.checked_add(extra).filter(|sum| extra == 0 || *sum <= max);
-        let charged = self.admission.bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        let charged = self.admission.bytes.try_update(Ordering::AcqRel, Ordering::Acquire, add);
         charged.map_err(|_| overloaded("limits.request_bytes_in_flight"))?;
         self.bytes = bytes;
         Ok(())
@@ -376,7 +376,7 @@ impl ScanSlot {
             return Err(overloaded("open scans and limits.request_bytes_in_flight"));
         }
         let add = |active: usize| Some(active + 1).filter(|sum| sum <= scans_max);
-        let added = scans_active.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        let added = scans_active.try_update(Ordering::AcqRel, Ordering::Acquire, add);
         added.map_err(|_| overloaded(&format!("{scans_max} open scans that are being read")))?;
         self.is_active = true;
         Ok(())

@@ -112,7 +112,7 @@ impl NodeContext {
         let mut alerts = Alerts::new(self.metrics.problem.clone());
         let rounds = async {
             let mut problems = Vec::new();
-            for round in 0_u64.. {
+            for round in 0..u64::MAX {
                 tokio::time::sleep(ROUND_INTERVAL).await;
                 self.vitals.sample();
                 self.vitals.sample_links(&self.transport.slow_links());

@@ -4,7 +4,6 @@
 //! A plain node does not join a cluster whose data is all encrypted, unless its settings allow that.
 //! The node itself asks the members, so the rule also holds in a cluster of an earlier release.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +34,7 @@ impl NodeContext {
     }
 
     /// Logs the advice for each claim that lasts.
-    pub(super) async fn log_claims(&self) -> Infallible {
+    pub(super) async fn log_claims(&self) -> ! {
         let (mut previous, mut logged) = (None, None);
         loop {
             sleep(CLAIM_TIME).await;

@@ -3,7 +3,6 @@
 //! axum's layers would do the same, but they clone and box the whole stack below them for each
 //! call.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -18,7 +17,7 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 
 /// The future response to a call.
-pub type Serving = BoxFuture<'static, Result<Response, Infallible>>;
+pub type Serving = BoxFuture<'static, Result<Response, !>>;
 
 /// A function that serves gRPC calls. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +37,7 @@ impl Handler {
     /// Adds a service whose calls skip the routing of the others.
     pub fn with_direct<S>(self, service: S) -> Handler
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        S: Service<Request<Body>, Response = Response<Body>, Error = !>,
         S: NamedService + Clone + Send + Sync + 'static,
         S::Future: Send,
     {
@@ -74,10 +73,10 @@ impl From<Routes> for Handler {
 
 impl Service<Request<Body>> for Handler {
     type Response = Response;
-    type Error = Infallible;
+    type Error = !;
     type Future = Serving;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -10,7 +10,6 @@ mod frames;
 mod stream_limit;
 mod connection;
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -260,10 +259,10 @@ struct Dispatcher {
 
 impl Service<Request<tonic::body::Body>> for Dispatcher {
     type Response = Response;
-    type Error = Infallible;
+    type Error = !;
     type Future = Serving;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -5,7 +5,6 @@
 //! requests from [`request_bytes`](super::request_bytes), and the responses to
 //! [`response_bytes`](super::response_bytes).
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -98,7 +97,7 @@ pub(super) fn trailers(status: &Status) -> HeaderMap {
 
 fn frames<T: Message>(
     messages: BoxStream<'static, Result<T, Status>>,
-) -> impl Stream<Item = Result<Frame<Bytes>, Infallible>> {
+) -> impl Stream<Item = Result<Frame<Bytes>, !>> {
     stream::unfold(Some(messages), |messages| async move {
         let mut messages = messages?;
         let status = match messages.next().await {

@@ -3,7 +3,6 @@
 //! Bounds the unidentified connections and the requests in progress. The read loop never waits for
 //! a group.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -139,10 +138,8 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
     let outbox = Outbox::default();
     let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
-        match inbound.read_requests(reader, activity).await {
-            Err(why) => why,
-            Ok(never) => match never {},
-        }
+        let Err(why) = inbound.read_requests(reader, activity).await;
+        why
     };
     let write = async {
         // Only the sum over a peer's lanes is reported.
@@ -151,10 +148,8 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
                 peer.lane(super::Connection::Control).count_sent(bytes);
             }
         };
-        match outbox.write_responses(hub, writer, activity, padder, count_sent).await {
-            Err(why) => why,
-            Ok(never) => match never {},
-        }
+        let Err(why) = outbox.write_responses(hub, writer, activity, padder, count_sent).await;
+        why
     };
     tokio::select! {
         biased;
@@ -211,7 +206,7 @@ impl InboundConnection<'_> {
         &self,
         reader: &mut Reader,
         activity: &Activity,
-    ) -> Result<Infallible, LinkError> {
+    ) -> Result<!, LinkError> {
         let (mut pending, mut joiner) = (PendingResponses::new(), Joiner::default());
         loop {
             // Backpressure: stop reading requests while responses pile up.

@@ -2,7 +2,6 @@
 //!
 //! Reconnects with backoff. `lane` decides what to send.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -286,16 +285,12 @@ async fn run_connection(
     let Link { reader, writer, activity, gossip_version, from, session, .. } = link;
     lane.begin_connection(hub.started);
     let read = async {
-        match read_responses(hub, (peer, from), lane, reader, activity).await {
-            Err(why) => why,
-            Ok(never) => match never {},
-        }
+        let Err(why) = read_responses(hub, (peer, from), lane, reader, activity).await;
+        why
     };
     let write = async {
-        match write_requests(hub, peer, lane, writer, activity, *gossip_version).await {
-            Err(why) => why,
-            Ok(never) => match never {},
-        }
+        let Err(why) = write_requests(hub, peer, lane, writer, activity, *gossip_version).await;
+        why
     };
     tokio::select! {
         biased;
@@ -312,7 +307,7 @@ async fn read_responses(
     lane: &LaneQueue,
     reader: &mut Reader,
     activity: &Activity,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     loop {
         let mut envelope: Envelope = reader.next(activity).await?;
         hub.on_envelope(peer, from, &mut envelope);
@@ -327,7 +322,7 @@ async fn write_requests(
     writer: &mut Writer,
     activity: &Activity,
     mut gossip_version: u64,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
     let mut links_due = facts_due;

@@ -3,7 +3,6 @@
 //! The queue is ordered and bounded. `accept` handles the requests.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 
 use coracle_proto::peer::Envelope;
 use parking_lot::Mutex;
@@ -68,7 +67,7 @@ impl Outbox {
         activity: &Activity,
         mut padder: Option<Padder<'_>>,
         count_sent: impl Fn(u64),
-    ) -> Result<Infallible, LinkError> {
+    ) -> Result<!, LinkError> {
         loop {
             let (mut envelope, with_facts) = loop {
                 if let Some(taken) = self.take() {

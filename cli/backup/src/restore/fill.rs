@@ -5,7 +5,6 @@
 //! position: it repeats all that at higher versions.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -130,16 +129,14 @@ pub(super) async fn fill(
     tokio::select! {
         biased;
         result = loading => result,
-        never = estimate_progress(&pass, bytes_begun) => match never {},
+        never = estimate_progress(&pass, bytes_begun) => never,
     }
 }
 
 /// Raises the progress by `--rate`, up to the end of the loads that have begun. A load reports only
 /// when it ends, which may be minutes away.
-async fn estimate_progress(pass: &Pass, bytes_begun: &Cell<u64>) -> Infallible {
-    let Some(rate) = pass.plan.options.bytes_per_second else {
-        return std::future::pending().await;
-    };
+async fn estimate_progress(pass: &Pass, bytes_begun: &Cell<u64>) -> ! {
+    let Some(rate) = pass.plan.options.bytes_per_second else { std::future::pending::<!>().await };
     let (began, first) = (Instant::now(), pass.bytes_done.load(Ordering::Relaxed));
     loop {
         sleep(ESTIMATE_INTERVAL).await;

@@ -364,8 +364,8 @@ impl<'a, C: Control> Run<'a, C> {
                 biased;
                 result = self.write(&writer, here, erasures) => result,
                 stop = self.keep_reporting() => Err(stop),
-                never = self.show_progress() => match never {},
-                never = writer.hold_history() => match never {},
+                never = self.show_progress() => never,
+                never = writer.hold_history() => never,
             };
             self.progress.borrow_mut().clear();
             fruitless =
@@ -528,7 +528,7 @@ impl<'a, C: Control> Run<'a, C> {
         }
     }
 
-    async fn show_progress(&self) -> std::convert::Infallible {
+    async fn show_progress(&self) -> ! {
         let all = self.plan.bytes_all();
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;

@@ -2,7 +2,6 @@
 //! deletes the keys that `sweep` finds. `decide` makes the decisions.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -150,7 +149,7 @@ impl Writer {
 
     /// Keeps the start of a restore in place readable, as a slow scan keeps its version. The hold
     /// outlasts the run by five minutes, within which another can continue.
-    pub(super) async fn hold_history(&self) -> Infallible {
+    pub(super) async fn hold_history(&self) -> ! {
         let held = if self.mode == Mode::Closed { &[] } else { &self.targets[..] };
         loop {
             let renewals = stream::iter(held).for_each_concurrent(HOLDS_IN_FLIGHT, |target| {

@@ -271,7 +271,7 @@ pub(super) fn deletes_keyspace(step: &v1::MirrorStep, standby: &v1::StandbyState
 pub(super) fn policy_of(state: &State) -> Result<Option<v1::Policy>, Failure> {
     let policy = v1::Policy::decode(&state.policy[..])
         .map_err(|error| Failure::failed(format!("the backup's policy is invalid: {error}")))?;
-    Ok(Some(policy).filter(|_| !state.policy.is_empty()))
+    Ok((!state.policy.is_empty()).then_some(policy))
 }
 
 /// Returns the names of the keyspaces whose keys a promotion loses.

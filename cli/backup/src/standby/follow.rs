@@ -4,7 +4,6 @@
 //! It keeps no state of its own, so it may be killed at any time. A new process takes the fence at
 //! once. One that has lost the fence waits until its holder falls silent.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use coracle_cli_base::args::{FollowArgs, Global};
@@ -137,11 +136,7 @@ impl Service<'_> {
     }
 
     /// Takes the fence, and imports until something stops this follower.
-    async fn follow(
-        &self,
-        standby: &v1::StandbyState,
-        said: &mut String,
-    ) -> Result<Infallible, Stop> {
+    async fn follow(&self, standby: &v1::StandbyState, said: &mut String) -> Result<!, Stop> {
         let origin = self.origin(standby).await?;
         let mut follower =
             StandbyFollower::begin(self.client, &origin, &self.activity, standby, 0).await?;

@@ -34,7 +34,7 @@ async fn top(bench: &Fixture, view: &str) -> Vec<Value> {
 /// Sends 500 operations a second to one shard, forever. Three keys have 5 % each.
 async fn skewed_load(shop: &Keyspace) {
     let mut ticks = tokio::time::interval(Duration::from_millis(40));
-    for tick in 0_u64.. {
+    for tick in 0..u64::MAX {
         ticks.tick().await;
         let cold = |numbers: std::ops::Range<u64>| numbers.map(move |n| format!("e/{tick}-{n}"));
         let gets = cold(0..9).chain(["e/get".to_owned()]).map(|key| shop.get(key).into_future());

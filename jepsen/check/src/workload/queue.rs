@@ -151,7 +151,7 @@ async fn work_once(
     let queue = ring::queue(&client, ONCE).visibility_timeout(FINAL_LEASE);
     let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
     let pushing = async {
-        for sequence in 1_u64.. {
+        for sequence in 1..u64::MAX {
             // Only a task that is stored matters.
             let _ = queue.push((sequence << 8 | u64::from(number)).to_string()).await;
             sleep(ONCE_PAUSE).await;

@@ -177,7 +177,7 @@ impl NetState {
     /// Returns the RNG for one direction of one connection, independent of all other traffic.
     fn pipe_rng(&self, from: &str, address: &str, number: u64, side: u64) -> SeededRng {
         let mut seed = self.seed ^ number.rotate_left(32) ^ side;
-        for byte in from.bytes().chain([b'>']).chain(address.bytes()) {
+        for byte in from.bytes().chain(*b">").chain(address.bytes()) {
             seed = SeededRng::new(seed ^ u64::from(byte)).next_u64();
         }
         SeededRng::new(seed)

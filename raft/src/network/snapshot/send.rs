@@ -63,7 +63,7 @@ impl Snapshots {
         let end = tokio::select! {
             biased;
             end = files => end?,
-            never = transfer.keep_alive() => match never {},
+            never = transfer.keep_alive() => never,
         };
         let PassEnd::Complete { reused_bytes } = end else {
             // Nothing has failed, so the next pass begins at once.

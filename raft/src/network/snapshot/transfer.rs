@@ -1,6 +1,5 @@
 //! Carries the requests of one snapshot transfer, and streams its chunks at a limited rate.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -136,6 +135,7 @@ impl<'a> Transfer<'a> {
         match self.call_with_retry(request, CHUNK_TIMEOUT).await? {
             PeerResponse::SnapshotAccepted => {
                 self.snapshots.slots.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+                *self.snapshots.last_chunk.lock() = Some(Instant::now());
                 self.with_delivery(|delivery| {
                     delivery.sent_bytes += bytes;
                     delivery.held_bytes += bytes;
@@ -149,7 +149,7 @@ impl<'a> Transfer<'a> {
 
     /// Keeps the receiver from dropping a transfer as idle. Every release counts a chunk as
     /// contact, even one of no file, which it refuses.
-    pub(super) async fn keep_alive(&self) -> Infallible {
+    pub(super) async fn keep_alive(&self) -> ! {
         let (transfer, data) = (self.id, Bytes::new());
         let chunk = PeerRequest::SnapshotChunk { transfer, file: u32::MAX, chunk: 0, data };
         let chunk = chunk.encode();

@@ -1,6 +1,5 @@
 //! Runs one upload, from making its checkpoint to removing its directory.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,7 +97,7 @@ async fn make_checkpoint(upload: &Upload) -> Result<(), String> {
 }
 
 /// Transfers the checkpoint and keeps the result. Returns only to fail the upload.
-async fn serve(upload: &Upload) -> Result<Infallible, String> {
+async fn serve(upload: &Upload) -> Result<!, String> {
     if upload.state() != UploadState::Done {
         let done = tokio::select! {
             biased;
@@ -120,7 +119,7 @@ async fn serve(upload: &Upload) -> Result<Infallible, String> {
 }
 
 /// Fails once the checkpoint must go.
-async fn watch_checkpoint(upload: &Upload) -> Result<Infallible, String> {
+async fn watch_checkpoint(upload: &Upload) -> Result<!, String> {
     let parts = &upload.env.parts;
     // Only the time before this call depends on the wall clock, which may jump.
     let earlier_ms = parts.clock.now_ms().saturating_sub(upload.record.created_ms);

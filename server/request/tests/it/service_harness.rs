@@ -103,7 +103,7 @@ impl Clock for TestClock {
 
     fn timestamp_ms(&self) -> Result<u64, GroupError> {
         let less = |left: usize| left.checked_sub(1);
-        match self.refusals.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+        match self.refusals.try_update(Ordering::SeqCst, Ordering::SeqCst, less) {
             Ok(_) => Err(GroupError::NotLeader { leader: None }),
             Err(_) => Ok(self.now_ms()),
         }
@@ -240,14 +240,14 @@ impl Forwarder for TestForwarder {
                 door.serve_forwarded(from, body).await
             };
             let less = |left: usize| left.checked_sub(1);
-            if net.ignore.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
+            if net.ignore.try_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
                 return std::future::pending().await;
             }
             let answer = tokio::time::timeout(timeout, served)
                 .await
                 .map_err(|_| lost("timed out".to_owned()))?
                 .map_err(lost)?;
-            match net.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+            match net.lose.try_update(Ordering::SeqCst, Ordering::SeqCst, less) {
                 Ok(_) => Err(lost("the response was lost".to_owned())),
                 Err(_) => Ok(answer),
             }

@@ -1,8 +1,6 @@
 //! Tests what readers that stop cost, in virtual time. The tests take the place of the connection.
 #![allow(clippy::disallowed_methods, reason = "tests run outside the env")]
 
-use std::convert::Infallible;
-
 use coracle_proto::feed::UNREAD_MAX;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
@@ -32,7 +30,7 @@ fn response(backlog: &Arc<Backlog>, call: Call, chunks: usize, alive: &Arc<()>) 
     let (alive, chunk) = (alive.clone(), chunk());
     let chunks = stream::iter(0..chunks).map(move |_| {
         let _until_dropped = &alive;
-        Ok::<_, Infallible>(chunk.clone())
+        Ok::<_, !>(chunk.clone())
     });
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, 0.into())]);
     let body = Body::from_stream(chunks).with_trailers(std::future::ready(Some(Ok(trailers))));

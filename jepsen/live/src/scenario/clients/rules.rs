@@ -20,7 +20,6 @@ mod connections;
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::time::Duration;
 
@@ -241,7 +240,7 @@ impl Suite {
         let driver = Driver::start_under(mode, &relay.address_map, wrapper)?;
         let language = Language { suite: self, mode, driver, log, stalls: Cell::new(0) };
         let column = tokio::select! {
-            never = language.count_stalls() => match never {},
+            never = language.count_stalls() => never,
             column = language.run_all(rules) => column,
         };
         let Language { driver, log, .. } = language;
@@ -252,7 +251,7 @@ impl Suite {
 
 impl Language<'_> {
     /// Counts late writes. They pass through the driver, a relay, the nodes and their disks.
-    async fn count_stalls(&self) -> Infallible {
+    async fn count_stalls(&self) -> ! {
         let pipe = self.driver.pipe();
         let write = merged(put(self.mode.name(), ""), json!({ "keyspace": KEYSPACE }));
         loop {
