@@ -15,7 +15,7 @@ fn at(second: u64) -> u64 {
 }
 
 fn change(version: u64) -> Change {
-    let value = Some(Bytes::from(format!("secret{version}"))).filter(|_| version % 3 != 1);
+    let value = (version % 3 != 1).then(|| Bytes::from(format!("secret{version}")));
     Change { keyspace: 1, key: Bytes::from("k"), value, version, expires_at_ms: 7 }
 }
 
