@@ -21,7 +21,7 @@ const DISK_FILL_MAX: u32 = 850;
 /// Default size threshold of automatic splits. Moving a shard of this size takes half an hour.
 const SPLIT_BYTES: u64 = 64 << 30;
 /// The same if init chose the number of shards. There are few of them, and the balancer needs
-/// smaller units than a node's whole data.
+/// smaller units than a node's whole data. Large disks raise it, see `size`.
 const DEFAULT_SHARDS_SPLIT_BYTES: u64 = 16 << 30;
 /// Default load threshold of automatic splits, in keys per second. Below it, one leader suffices.
 const SPLIT_LOAD: u64 = 2_000;

@@ -17,8 +17,9 @@ const MOVES_MAX: usize = 64;
 /// they reach with more than 128 TiB of data.
 const SPLIT_BYTES_PER_SHARD: u64 = 16 << 20;
 /// Most to which large disks raise the default split size. Fewer shards make batches and lists
-/// cheaper, but each takes longer to move, and its store compacts more.
-const LARGE_SPLIT_BYTES: u64 = 16 << 30;
+/// cheaper, but each takes longer to move, and its store compacts more: eight times the size makes
+/// sustained puts nearly half as dear again (`docs/sizing.md`).
+const LARGE_SPLIT_BYTES: u64 = 64 << 30;
 /// Shards of that size that the smallest disk must hold, so that the balancer can even them out.
 const SHARDS_PER_DISK: u64 = 4;
 /// One in this many nodes may be missing while the others are balanced. In a large cluster, some
@@ -106,7 +107,8 @@ mod tests {
             (bytes_for_disks(&records, 0, &observed) >> 30, split_bytes(&records, 0, &observed))
         };
         assert_eq!(bytes([4_000, 20, 8]), (5, 16 << 30));
-        assert_eq!(bytes([4_000, 2_000, 8]), (500, LARGE_SPLIT_BYTES));
+        assert_eq!(bytes([4_000, 200, 8]), (50, 50 << 30));
+        assert_eq!(bytes([4_000, 2_000, 8]), (500, 64 << 30));
     }
 
     #[test]
