@@ -39,7 +39,7 @@ const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
 const STAGED_TTL: Duration = Duration::from_secs(3_600);
 /// Time for which the entries after a snapshot are retained once it is installed.
 const RETAIN_AFTER: Duration = Duration::from_secs(10);
-/// Longest pause between chunks after which a snapshot still counts as being sent. It covers the
+/// Longest time without progress after which a snapshot still counts as being sent. It covers the
 /// start of another pass, and a restart of the receiver.
 const SENDING_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
@@ -210,8 +210,8 @@ pub(crate) struct Snapshots {
     abandoned: Mutex<BTreeMap<u64, u64>>,
     /// The last checkpoint sent and its send time, cached for retries.
     last_sent: Mutex<Option<(Instant, Arc<CheckpointDir>)>>,
-    /// When a receiver last acknowledged a chunk.
-    last_chunk: Mutex<Option<Instant>>,
+    /// See [`Snapshots::note_progress`].
+    last_progress: Mutex<Option<Instant>>,
 }
 
 struct Receiving {
@@ -291,7 +291,7 @@ impl Snapshots {
             purged: AtomicU64::new(0),
             abandoned: Mutex::default(),
             last_sent: Mutex::default(),
-            last_chunk: Mutex::default(),
+            last_progress: Mutex::default(),
         }
     }
 
@@ -303,9 +303,14 @@ impl Snapshots {
         })
     }
 
-    /// Returns whether a receiver has acknowledged a chunk within [`SENDING_PAUSE_MAX`].
+    /// Notes that a receiver has taken a chunk, or has found a file among those that it kept.
+    fn note_progress(&self) {
+        *self.last_progress.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether a snapshot has made progress within [`SENDING_PAUSE_MAX`].
     pub(crate) fn is_sending(&self) -> bool {
-        self.last_chunk.lock().is_some_and(|at| at.elapsed() < SENDING_PAUSE_MAX)
+        self.last_progress.lock().is_some_and(|at| at.elapsed() < SENDING_PAUSE_MAX)
     }
 
     /// Returns the lowest index after which current or recent snapshot receivers need the log.

@@ -144,6 +144,8 @@ impl Transfer<'_> {
         let may_lose_log = self.with_delivery(|delivery| pass.may_lose_log(delivery, file.bytes));
         self.with_recipient(|recipient| recipient.may_lose_log = may_lose_log);
         if is_held {
+            // A restarted receiver reads all that it has, which takes minutes and no chunk.
+            self.snapshots.note_progress();
             self.with_delivery(|delivery| delivery.held_bytes += file.bytes);
         } else {
             self.send_chunks(&[(number, file.name.as_str(), file.bytes)], &mut pass.due).await?;

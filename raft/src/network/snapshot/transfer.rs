@@ -135,7 +135,7 @@ impl<'a> Transfer<'a> {
         match self.call_with_retry(request, CHUNK_TIMEOUT).await? {
             PeerResponse::SnapshotAccepted => {
                 self.snapshots.slots.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
-                *self.snapshots.last_chunk.lock() = Some(Instant::now());
+                self.snapshots.note_progress();
                 self.with_delivery(|delivery| {
                     delivery.sent_bytes += bytes;
                     delivery.held_bytes += bytes;
