@@ -165,9 +165,7 @@ impl<'a> RewrittenReplica<'a> {
     }
 
     fn finish(self) -> io::Result<Compacted> {
-        let store = self.store()?;
-        store.invalidate_rows();
-        Ok(Compacted { store, group: self.group, pause_count: self.pause_count })
+        Ok(Compacted { store: self.store()?, group: self.group, pause_count: self.pause_count })
     }
 }
 

@@ -90,6 +90,8 @@ impl AppliedState {
             return Ok(());
         }
         let store = self.store()?;
+        // Rows from before a split would hide what the neighbour has done with their keys since.
+        store.invalidate_rows();
         let view = frozen_replica.store.engine().data_view().map_err(io::Error::other)?;
         let mut cursor = view.seek(Kind::Data.range(), false).map_err(io::Error::other)?;
         let (mut batch, mut bytes) = (Batch::new(), 0);
@@ -171,7 +173,8 @@ impl AppliedState {
     /// Runs the compaction of [`AppliedState::drop_out_of_range`], without holding a lock.
     pub(crate) fn compact_to_arc(&self) -> io::Result<Compacted> {
         let compacted = self.begin_cleanup()?;
-        compacted.store.compact(None).map_err(io::Error::other)?;
+        // The cached rows stay, because a split for load is cleaned up during its spike.
+        compacted.store.engine().compact(None).map_err(io::Error::other)?;
         Ok(compacted)
     }
 
@@ -433,6 +436,27 @@ mod tests {
     fn deleted_keyspace_does_not_block_a_merge() {
         let [into, from] =
             [1, 2].map(|disk| new_state((Some((7, true)), None), None, &FaultyFs::new(disk)));
+        ingest(&into, &from);
+    }
+
+    #[test]
+    fn cached_rows_outlast_a_cleanup_but_not_a_merge() {
+        let [into, from] =
+            [1, 2].map(|disk| new_state((Some((7, true)), None), None, &FaultyFs::new(disk)));
+        let store = into.store().expect("open");
+        let names = || (0..64).map(u32::to_be_bytes);
+        let rows = || names().filter(|name| store.cached_reads().has_row(KEYSPACE, name)).count();
+        for name in names() {
+            store.indexed_batch().get_newest(KEYSPACE, &name).expect("a healthy disk");
+        }
+        assert!(into.drop_out_of_range().expect("a healthy disk"));
+        assert_eq!((keys(&into), rows()), (1, 2));
+        ingest(&into, &from);
+        assert_eq!(rows(), 0);
+    }
+
+    /// Copies a neighbour under a plan without rules.
+    fn ingest(into: &AppliedState, from: &AppliedState) {
         let store = from.store().expect("open");
         let state = from.0.current.read().group.clone();
         let plan = AbsorbShard {

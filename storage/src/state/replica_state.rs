@@ -192,8 +192,8 @@ impl ReplicaState {
         compacted
     }
 
-    /// Empties the store's part of the row cache. Call it once the out-of-range keys are gone,
-    /// because a merge may bring them back with other values.
+    /// Empties the store's part of the row cache. Call it after the out-of-range keys are gone, and
+    /// before a merge brings their arc back.
     pub fn invalidate_rows(&self) {
         self.rows.invalidate();
     }

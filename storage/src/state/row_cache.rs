@@ -10,12 +10,12 @@
 //!    key.
 //! 3. A row carries the number of the batch or view that produced it, and serves only views with at
 //!    least that number.
-//! 4. A range delete or a full compaction removes keys without naming them, so it invalidates all
-//!    rows.
+//! 4. A range delete or a manual full compaction removes keys without naming them, so it
+//!    invalidates all rows.
 //!
-//! Partial compactions invalidate nothing, so a row may outlive a dead or out-of-range entry. That
-//! is safe: readers treat dead versions as absent and check the arc first, and a merge runs a full
-//! compaction before keys can return.
+//! Other compactions invalidate nothing, so a row may outlive a dead or out-of-range entry. That is
+//! safe: readers treat dead versions as absent and check the arc first, and a merge invalidates all
+//! rows before keys can return.
 //!
 //! Apply evaluates conditions from rows too, so a wrong row would make replicas diverge.
 //!
