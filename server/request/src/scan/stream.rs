@@ -35,6 +35,8 @@ pub struct ScanStream {
     requests: mpsc::Sender<oneshot::Sender<PageResult>>,
     /// The error with which the task ended the scan, if it did.
     error: oneshot::Receiver<Fault>,
+    /// Whether the reader takes only the first page, and opens another stream for the next.
+    is_single_page: bool,
     finished: bool,
 }
 
@@ -43,8 +45,9 @@ pub fn open(mut scan: Scan, holds: Arc<Holds>, exec: &Arc<dyn Exec>) -> ScanStre
     scan.exec = Some(exec.clone());
     let (requests, receiver) = mpsc::channel(1);
     let (error_sender, error) = oneshot::channel();
+    let is_single_page = matches!(scan.ctx.reading, Reading::Page | Reading::Renewal);
     exec.spawn("scan", Box::pin(run(scan, holds, ReaderChannels { receiver, error_sender })));
-    ScanStream { requests, error, finished: false }
+    ScanStream { requests, error, is_single_page, finished: false }
 }
 
 impl ScanStream {
@@ -61,7 +64,7 @@ impl ScanStream {
             let stopped = |_| Fault::new(Reason::Draining, "this node is shutting down");
             Err(self.error.try_recv().unwrap_or_else(stopped).with_outcome(Outcome::NotApplied))
         });
-        self.finished = is_last(&page);
+        self.finished = self.is_single_page || is_last(&page);
         page
     }
 }
@@ -100,10 +103,6 @@ struct Progress {
 impl Progress {
     fn on_page(&mut self, page: &v1::ScanResponse) {
         let is_first = !std::mem::replace(&mut self.has_page, true);
-        // The reader has left for another stream, on which the scan may have ended.
-        if !is_first && matches!(self.reading, Reading::Page | Reading::Renewal) {
-            return;
-        }
         self.id.version = page.version;
         let is_end = match self.reading {
             _ if page.done && is_first && self.ignores_version => true,

@@ -258,11 +258,13 @@ async fn hold_ends_with_the_last_page_that_its_reader_takes() {
             let resume_token = after.map(|page| page.resume_token.clone()).unwrap_or_default();
             let request = v1::ScanRequest { resume_token, ..scan() };
             let header = Some(("coracle-reads-page", reading));
-            rest(&mut stream_with(&it.nodes.one, request, header).await).await.remove(0)
+            let mut sent = rest(&mut stream_with(&it.nodes.one, request, header).await).await;
+            assert_eq!(sent.len(), 1, "the node builds no page that the reader would drop");
+            sent.remove(0)
         };
         let mut pages = vec![next("next", None).await];
         while !pages.last().unwrap().done {
-            // Neither the pages that it drops nor its renewals end it.
+            // Its renewals do not end it.
             if next("renewal", pages.last()).await.done {
                 it.pass(pause).await;
             }
