@@ -311,6 +311,9 @@ pub const FAULT_METADATA_BYTES_MAX: usize = 2 * KIB;
 /// during the copy, which takes a few seconds on a disk of 100 MB/s.
 pub const MERGE_BYTES_MAX: u64 = 256 << 20;
 
+/// Reads of a key that cost a leader as much as one write, in decisions about splits.
+pub const READS_PER_WRITE: u64 = 4;
+
 const fn max_of(sizes: &[usize]) -> usize {
     let mut largest = 0;
     let mut i = 0;

@@ -41,9 +41,9 @@ impl Default for LoadHistogram {
 }
 
 impl LoadHistogram {
-    pub(crate) fn record_read(&self, arc: (u64, u64), position: u64) {
+    pub(crate) fn record_reads(&self, arc: (u64, u64), position: u64, keys: u64) {
         let counts = self.counts(arc);
-        counts.reads[counts.bucket(position)].fetch_add(1, Ordering::Relaxed);
+        counts.reads[counts.bucket(position)].fetch_add(keys, Ordering::Relaxed);
     }
 
     pub(crate) fn record_write(&self, arc: (u64, u64), position: u64) {
@@ -124,7 +124,7 @@ mod tests {
             let buckets = load.buckets(arc);
             assert_eq!((buckets.len(), buckets[0].start), (BUCKETS, arc.0));
             for bucket in &buckets {
-                load.record_read(arc, bucket.start);
+                load.record_reads(arc, bucket.start, 1);
                 load.record_write(arc, bucket.start);
             }
             let last = arc.1.wrapping_sub(1);
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn counts_decay() {
         let load = LoadHistogram::default();
-        (0..9).for_each(|_| load.record_read((0, 0), 5));
+        load.record_reads((0, 0), 5, 9);
         load.decay();
         assert_eq!(load.buckets((0, 0))[0].reads, 9);
         tokio::time::advance(HALF_LIFE).await;

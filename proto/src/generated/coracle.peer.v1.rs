@@ -1302,7 +1302,7 @@ pub struct ReplicaUsage {
     /// Keys written or checked per second.
     #[prost(uint64, tag = "3")]
     pub writes: u64,
-    /// Keys per second in batches over several entities that may span shards, counted at their home.
+    /// Work per second, in written keys, of the batches and scans that a split would divide.
     #[prost(uint64, tag = "4")]
     pub batched: u64,
     /// Share of the time in which it applied entries, in thousandths.

@@ -144,10 +144,10 @@ impl Group {
         Ok(SplitPoints { by_size, bytes, load })
     }
 
-    /// Records reads served at these positions.
-    pub fn count_reads(&self, positions: impl IntoIterator<Item = u64>) {
+    /// Records that this many keys were read at each of these positions.
+    pub fn count_reads(&self, positions: impl IntoIterator<Item = u64>, keys: u64) {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
-            positions.into_iter().for_each(|position| self.load.record_read(arc, position));
+            positions.into_iter().for_each(|position| self.load.record_reads(arc, position, keys));
         }
     }
 

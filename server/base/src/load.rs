@@ -72,8 +72,8 @@ impl Loads {
         load.writes.fetch_add(writes, Ordering::Relaxed);
     }
 
-    /// Counts the keys of a batch whose home is in `shard`, and which takes two phases if its
-    /// entities are in several shards. [`Loads::count`] counts them too.
+    /// Counts work that a split of `shard` would make dearer, in written keys: that of a batch or a
+    /// scan over several entities. [`Loads::count`] counts its keys too.
     pub fn count_batched(&self, shard: ShardId, keys: u64) {
         self.of(shard).batched.fetch_add(keys, Ordering::Relaxed);
     }

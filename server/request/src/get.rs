@@ -82,7 +82,7 @@ impl Gets {
         let found = read::look_up(group, keyspace.0, lookup, trusted_now_ms, deadline).await?;
         // The replica may have applied the deletion while the read waited.
         check_not_deleted(group, keyspace)?;
-        group.count_reads(lookup.keys.iter().map(|(position, _)| *position));
+        group.count_reads(lookup.keys.iter().map(|(position, _)| *position), 1);
         self.router.stages.observe(Stage::Read, began.elapsed());
         let mut served = self.router.served(group, found.position, group.leads());
         served.judged_at = found.expiry_version;

@@ -9,11 +9,13 @@
 //! Each split cuts off whole **fair shares**: the part of the ring that one of the possible leaders
 //! should lead. Three nodes thus get thirds, where halving would leave half of the load on one.
 //!
-//! A split also turns batches over several entities into two-phase commits, so it is withheld if
-//! those are much of the load. A number of shards that an operator chose always stays.
+//! A split also turns batches over several entities into two-phase commits, and makes each scan over
+//! several entities ask every shard. So it is withheld if those are much of the load. A number of
+//! shards that an operator chose always stays.
 
 use std::collections::BTreeMap;
 
+use coracle_proto::limits::READS_PER_WRITE;
 use coracle_proto::{layout, peer, rings, v1};
 use v1::StallCause;
 
@@ -26,8 +28,6 @@ use crate::record_set::{RecordSet, is_voter};
 /// the peak. With three shards for one, the busiest node spends about 0.6 times as much on a put,
 /// but 2.2 times as much on such a batch. The two cancel out at a quarter.
 const BATCHED_MAX_PERCENT: u64 = 25;
-/// Reads of a key that cost a leader as much as one write.
-const READS_PER_WRITE: u64 = 4;
 /// Use of its limit, in thousandths, from which a node is short of processor time.
 const SHORT_FROM: u64 = 800;
 /// The same use up to which a node can lead more.
@@ -99,7 +99,8 @@ fn strain(
     }
     let why = if batched_percent(own) > BATCHED_MAX_PERCENT {
         Some(format!(
-            "{} % of its work is in batches over several entities, which a split would make slower",
+            "{} % of its work is in batches or scans over several entities, which a split would \
+             make slower",
             batched_percent(own)
         ))
     } else if is_serial || others.iter().any(|node| has_room(observed, node, usage)) {
@@ -114,8 +115,8 @@ fn strain(
     Some((Strain { shard: shard.id, leader, may_transfer: !is_serial && led.len() > 1 }, obstacle))
 }
 
-/// Returns whether a shard has much work in batches, and is so wide that a split would divide many
-/// of them for the first time.
+/// Returns whether a shard has much work in batches or scans, and is so wide that a split would
+/// divide many of them for the first time.
 pub(super) fn would_slow_batches(
     records: &RecordSet,
     observed: &ObservedState,

@@ -1,10 +1,11 @@
 //! Reads keys from one local replica: checks that the view may serve them, and chooses the version
 //! at which expiry is evaluated.
 //!
-//! A linearizable read needs a version only if an entry has an expiry: once one replica reports it
-//! expired, none may return it again. So the leader fixes a version V, also on behalf of a
-//! follower. An entry that expires after V was live when it was read. One that expires by V may
-//! have been overwritten between the read and V, so the read is repeated at V.
+//! Once one replica reports an entry as expired, none may return it again. That is settled if the
+//! group clock has passed the expiry, or if no clock and no reader can have reached it. Otherwise
+//! the leader fixes a version V, also on behalf of a follower, which on a quiet shard takes a log
+//! entry. An entry that expires after V was live when it was read. One that expires by V may have
+//! been overwritten between the read and V, so the read is repeated at V.
 //!
 //! A read that finds a write lock on one of its entities waits for the locks that exist then, and
 //! is repeated. It ignores later locks, whose batches were not acknowledged when it began. Only
@@ -140,7 +141,7 @@ async fn look_up_once(
 ) -> Result<ReadResult, ServeError> {
     match lookup.consistency.clone() {
         ReadConsistency::Linearizable { expiry_version_min } => {
-            linearizable(group, query, expiry_version_min, deadline).await
+            linearizable(group, query, expiry_version_min, now_ms, deadline).await
         }
         mut other => {
             // The replica may lack restored keys. Opening the keyspace raises its revision, whose
@@ -196,7 +197,7 @@ async fn look_up_relaxed(
             });
             let found = match resolved {
                 Some(found) => found,
-                None => linearizable(group, query, expiry_version_min, deadline).await?,
+                None => linearizable(group, query, expiry_version_min, now_ms, deadline).await?,
             };
             check_session_index(index, found.position.index)?;
             Ok(found)
@@ -207,7 +208,7 @@ async fn look_up_relaxed(
             let (found, staleness) = match group.read_bounded(bound, deadline, read_fn).await {
                 // The read has waited longer than its bound, as for a slow disk. So would a retry.
                 Err(GroupError::TooStale) if group.status().state == RaftRole::Leader => {
-                    return linearizable(group, query, 0, deadline).await;
+                    return linearizable(group, query, 0, now_ms, deadline).await;
                 }
                 read => read?,
             };
@@ -215,7 +216,7 @@ async fn look_up_relaxed(
             found.staleness = Some(staleness);
             match query.try_expire(&mut found, 0, now_ms) {
                 true => Ok(found),
-                false => linearizable(group, query, 0, deadline).await,
+                false => linearizable(group, query, 0, now_ms, deadline).await,
             }
         }
         ReadConsistency::AtVersion(version) => {
@@ -226,10 +227,10 @@ async fn look_up_relaxed(
             Ok(found)
         }
         ReadConsistency::Linearizable { expiry_version_min } => {
-            linearizable(group, query, expiry_version_min, deadline).await
+            linearizable(group, query, expiry_version_min, now_ms, deadline).await
         }
         ReadConsistency::UnchangedSince(version) => {
-            unchanged(group, query, version, deadline).await
+            unchanged(group, query, version, now_ms, deadline).await
         }
     }
 }
@@ -239,11 +240,12 @@ async fn unchanged(
     group: &Group,
     query: KeyQuery,
     since: u64,
+    now_ms: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
     let keyspace = query.keyspace;
     let query = KeyQuery { unchanged_since: Some(since), ..query };
-    let found = linearizable(group, query, since, deadline).await?;
+    let found = linearizable(group, query, since, now_ms, deadline).await?;
     // Otherwise a tombstone may be gone.
     check_retained(group, keyspace, since, found.arc)?;
     Ok(found)
@@ -267,6 +269,7 @@ async fn linearizable(
     group: &Group,
     query: KeyQuery,
     expiry_version_min: u64,
+    now_ms: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
     let local = query.clone();
@@ -279,27 +282,37 @@ async fn linearizable(
         _ => group.read(deadline, read_fn).await??,
     };
     found.staleness = Some(Duration::ZERO);
-    match found.first_expiry_after(0) {
-        None => {
-            query.check_unchanged(&found, 0)?;
-            found.drop_absent(0);
-            Ok(found)
-        }
-        Some(expiry) => {
-            Box::pin(linearizable_with_expiry(
-                group,
-                query,
-                found,
-                expiry,
-                expiry_version_min,
-                deadline,
-            ))
-            .await
-        }
+    // The batch of an ignored lock may have renewed a key before the group clock passed its expiry.
+    let passed = if query.has_waited() { 0 } else { found.clock };
+    if let Some(expiry) = found.first_expiry_after(passed)
+        && (expiry <= expiry_version_min || may_have_passed(group, expiry, now_ms))
+    {
+        let read =
+            linearizable_with_expiry(group, query, found, expiry, expiry_version_min, deadline);
+        return Box::pin(read).await;
     }
+    query.check_unchanged(&found, passed)?;
+    if found.first_expiry_after(0).is_some() {
+        found.expiry_version = passed.max(expiry_version_min);
+    }
+    found.drop_absent(passed);
+    Ok(found)
 }
 
-/// Completes a linearizable read that found an entry with an expiry.
+/// Returns whether a leader's clock, or a version that a reader has fixed, may have reached an
+/// expiry. Call it after the read. `now_ms` is 0 if this node's clock is out of bounds.
+pub(crate) fn may_have_passed(group: &Group, expiry: u64, now_ms: u64) -> bool {
+    let now = HybridTime::at_ms(now_ms).0;
+    now_ms == 0 || expiry <= latest_timestamp(now).max(group.ceiling())
+}
+
+/// Returns the highest timestamp that a leader may have at `now`. This clock and the leader's may
+/// each be one bound off the median, and a reader can push a leader one bound further.
+fn latest_timestamp(now: u64) -> u64 {
+    now.saturating_add(3 * HybridTime::BOUND)
+}
+
+/// Completes a linearizable read that found an entry which may just have expired.
 async fn linearizable_with_expiry(
     group: &Group,
     query: KeyQuery,
@@ -514,13 +527,12 @@ impl ReadResult {
     ///
     /// An entry has expired once the group clock has passed its expiry. The session's version
     /// (`expiry_version_min`) proves less: a lagging replica may lack the write that renewed the key. An
-    /// entry is live if it expires after `expiry_version_min` and after any possible leader timestamp:
-    /// this clock and the leader's may each be one bound off the median, and a reader can push a
-    /// leader one bound further. `now_ms` is 0 if this node's clock is out of bounds.
+    /// entry is live if it expires after `expiry_version_min` and after any possible leader timestamp.
+    /// `now_ms` is 0 if this node's clock is out of bounds.
     fn try_expire_locally(&mut self, expiry_version_min: u64, now_ms: u64) -> bool {
         let version = self.clock.max(expiry_version_min);
         let now = HybridTime::at_ms(now_ms).0.max(self.clock);
-        let horizon = now.saturating_add(3 * HybridTime::BOUND).max(expiry_version_min);
+        let horizon = latest_timestamp(now).max(expiry_version_min);
         let expiry = self.first_expiry_after(self.clock);
         if expiry.is_some_and(|expiry| expiry <= horizon || now_ms == 0) {
             // Only the leader can decide the expiry in a way that binds all replicas.

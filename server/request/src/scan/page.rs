@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use coracle_proto::entity::{EntityRule, successor};
 use coracle_proto::index::{self, Query};
-use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
+use coracle_proto::limits::{READS_PER_WRITE, SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
 use coracle_proto::token::{ScanToken, TokenError, check_map_is_current};
@@ -40,6 +40,8 @@ pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
 /// Entry limit up to which a page is first tried as a cached read. A longer page would exceed the
 /// work that such a read may do, and repays the handoff to a blocking thread.
 const CACHED_ENTRIES_MAX: usize = 128;
+/// The same for the first page of a scan, because most lists end far below their limit.
+const CACHED_FIRST_ENTRIES_MAX: usize = 1_024;
 /// Stored versions examined after which a page ends: tens of milliseconds on one thread, for
 /// deleted and live keys alike.
 const EXAMINED_MAX: usize = 32_768;
@@ -288,9 +290,14 @@ impl PageSpec {
         self.remaining.is_empty() || self.token.remaining == Some(0)
     }
 
-    /// Returns the load that a page counts as, in keys.
+    /// Returns whether this is the scan's first page.
+    pub(super) fn is_first(&self) -> bool {
+        self.token.last_key.is_empty()
+    }
+
+    /// Returns the load that a page counts as, in keys read. An empty one costs about a write.
     pub(crate) fn load_keys(page: &Page) -> u64 {
-        1 + page.entries.len() as u64
+        READS_PER_WRITE + page.entries.len() as u64
     }
 
     /// Converts a page into a response.
@@ -360,7 +367,8 @@ pub(crate) async fn read_page(
         let page = page_spec.read(view, descriptor, version)?;
         Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
-    let (page, at, arc) = if spec.entries_max() <= CACHED_ENTRIES_MAX {
+    let cached_max = if spec.is_first() { CACHED_FIRST_ENTRIES_MAX } else { CACHED_ENTRIES_MAX };
+    let (page, at, arc) = if spec.entries_max() <= cached_max {
         group.read_scope_cached_first(fixed, scope, deadline, read_fn).await??
     } else {
         group.read_scope_at(fixed, scope, deadline, read_fn).await??
@@ -440,6 +448,9 @@ impl PageSpec {
         let (view, reverse) = (view.reader.view(), self.token.reverse);
         let cursor = view.seek(self.physical(&self.remaining), reverse)?;
         let mut keys = KeyIter::new(view, cursor, reverse, version);
+        if !self.keys_only && self.query.is_none() {
+            keys.values = Some(BytesMut::with_capacity(VALUES_BYTES));
+        }
         match index.flatten() {
             Some(mut index) => {
                 self.add_indexed_keys(&mut page, &mut keys, &mut index)?;
@@ -528,7 +539,7 @@ impl PageSpec {
                 check_unchanged(&user_key, (found.version, found.expires_at), since, version)?;
             }
             if let Some(found) = found.filter(|found| !found.absent && owned(&user_key)) {
-                let value = if self.keys_only { Bytes::new() } else { keys.take_value() };
+                let value = keys.take_value();
                 let expires_at_ms = HybridTime(found.expires_at).ms();
                 let entry = v1::Entry { value, version: found.version, expires_at_ms };
                 let entry =
@@ -559,8 +570,9 @@ struct KeyIter<'a> {
     prefix: Vec<u8>,
     /// Buffer from which user keys are split off.
     keys: BytesMut,
-    /// Buffer from which values are split off. Holds the last key's value, if that is visible.
-    values: BytesMut,
+    /// Buffer from which values are split off, if they are wanted. Holds the last key's value, if
+    /// that is visible.
+    values: Option<BytesMut>,
     examined: usize,
     examined_bytes: usize,
     /// What is left of [`EAGER_SEEKS`].
@@ -585,7 +597,7 @@ impl<'a> KeyIter<'a> {
             version,
             prefix: Vec::new(),
             keys: BytesMut::with_capacity(KEYS_BYTES),
-            values: BytesMut::with_capacity(VALUES_BYTES),
+            values: None,
             examined: 0,
             examined_bytes: 0,
             eager_seeks: 0,
@@ -621,7 +633,7 @@ impl<'a> KeyIter<'a> {
                     (physical, version),
                     stored,
                     self.version,
-                    &mut self.values,
+                    self.values.as_mut(),
                 )?);
             }
             self.cursor.advance();
@@ -657,7 +669,7 @@ impl<'a> KeyIter<'a> {
                         (&physical, version),
                         &stored,
                         self.version,
-                        &mut self.values,
+                        self.values.as_mut(),
                     )?)
                 }
                 None => None,
@@ -674,22 +686,24 @@ impl<'a> KeyIter<'a> {
     /// Takes the value of the last key, which must be visible. Values that are not taken retain no
     /// memory.
     fn take_value(&mut self) -> Bytes {
-        self.values.split().freeze()
+        self.values.as_mut().map_or_else(Bytes::new, |values| values.split().freeze())
     }
 }
 
-/// Decodes a stored version as seen at version `at`. Replaces the contents of `values` with its
-/// value.
+/// Decodes a stored version as seen at `read_version`. Unless it is absent, its value replaces the
+/// contents of `values`.
 fn decode_version(
     (physical, version): (&[u8], u64),
     stored: &[u8],
     read_version: u64,
-    values: &mut BytesMut,
+    values: Option<&mut BytesMut>,
 ) -> Result<VisibleVersion, StorageError> {
     let (tombstone, expires_at) = decode_header(stored).map_err(|_| corruption(physical))?;
-    values.clear();
-    values.extend_from_slice(&stored[HEADER_BYTES..]);
     let absent = is_absent_at(tombstone, expires_at, read_version);
+    if let Some(values) = values.filter(|_| !absent) {
+        values.clear();
+        values.extend_from_slice(&stored[HEADER_BYTES..]);
+    }
     Ok(VisibleVersion { version, expires_at, absent })
 }
 

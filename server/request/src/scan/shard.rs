@@ -72,13 +72,13 @@ impl Feature for Pages {
             && let Some(read) =
                 short::read(&at, &spec, &freshness).await.map_err(|error| at.fault(error))?
         {
-            let served = end_read(&mut at, Some(&read.page), read.position, began)?;
+            let served = end_read(&mut at, Some((&spec, &read.page)), read.position, began)?;
             let served = v1::Served { staleness_ms: read.staleness_ms, ..served };
             return Ok(Answer::Scan(spec.response(read.page, served)));
         }
         let read = page::read_page(&at.group, &spec, None, epoch, position, at.ctx.deadline).await;
         let (page, read_at) = read.map_err(|error| at.fault(explain(Some(&spec), error)))?;
-        let served = end_read(&mut at, Some(&page), read_at, began)?;
+        let served = end_read(&mut at, Some((&spec, &page)), read_at, began)?;
         Ok(Answer::Scan(spec.response(page, served)))
     }
 }
@@ -131,7 +131,7 @@ impl Feature for Fixes {
         let fixed = page::fix_version(&at.group, &spec, at.place.epoch, at.ctx.deadline).await;
         let (fixed, page, read_at) =
             fixed.map_err(|error| at.fault(explain(spec.page.as_ref(), error)))?;
-        let served = end_read(&mut at, page.as_ref(), read_at, began)?;
+        let served = end_read(&mut at, spec.page.as_ref().zip(page.as_ref()), read_at, began)?;
         let page = spec.page.zip(page).map(|(spec, page)| Box::new(spec.response(page, served)));
         Ok(Answer::FixVersion(v1::FixVersionResponse { served: Some(served), page, ..fixed }))
     }
@@ -140,13 +140,20 @@ impl Feature for Fixes {
 /// Counts a read, unless the replica has applied its keyspace's deletion meanwhile.
 fn end_read(
     at: &mut Replica<'_>,
-    page: Option<&Page>,
+    page: Option<(&PageSpec, &Page)>,
     read_at: Position,
     began: Instant,
 ) -> Result<v1::Served, Fault> {
     at.check_keyspace()?;
-    if let Some(page) = page {
-        at.router.parts.loads.count(at.place.shard, PageSpec::load_keys(page), 0);
+    if let Some((spec, page)) = page {
+        let (loads, keys) = (&at.router.parts.loads, PageSpec::load_keys(page));
+        loads.count(at.place.shard, keys, 0);
+        if let Some(position) = at.place.position {
+            at.group.count_reads([position], keys);
+        } else if spec.is_first() {
+            // Each part of a split shard would read a first page too. They would share the others.
+            loads.count_batched(at.place.shard, keys / limits::READS_PER_WRITE);
+        }
         at.router.metrics().index_strays.inc_by(page.strays);
     }
     at.router.stages.observe(Stage::Read, began.elapsed());
@@ -156,7 +163,7 @@ fn end_read(
 
 /// Says why a scan in progress has lost its version.
 fn explain(page: Option<&PageSpec>, error: ServeError) -> ServeError {
-    match (error, page.filter(|page| !page.token().last_key.is_empty())) {
+    match (error, page.filter(|page| !page.is_first())) {
         (ServeError::VersionGone { oldest }, Some(_)) => crate::holds::scans::gone(oldest).into(),
         (error, _) => error,
     }

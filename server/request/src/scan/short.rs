@@ -22,7 +22,7 @@ use coracle_storage_env::Mutant;
 use super::page::{Page, PageSpec, read_page};
 use crate::call::error::ServeError;
 use crate::get::consistency::Lookup;
-use crate::get::read::{ReadResult, fix, look_up};
+use crate::get::read::{ReadResult, fix, look_up, may_have_passed};
 use crate::route::feature::Replica;
 use crate::route::place::Place;
 
@@ -71,11 +71,9 @@ pub(super) async fn read(
         };
     let expiry = first_expiry(page.entries()).filter(|_| !Mutant::ListsExpiredKeys.enabled());
     if let Some(expiry) = expiry {
-        // See `ReadResult::try_expire_locally` for the three bounds.
-        let horizon = HybridTime::at_ms(now_ms).0 + 3 * HybridTime::BOUND;
-        let is_certain = expiry > horizon.max(group.ceiling())
-            && at.router.parts.clock.check().is_ok()
-            && expiry > fresh.expiry_version;
+        let trusted_now_ms = at.router.parts.clock.check().map_or(0, |()| now_ms);
+        let is_certain =
+            !may_have_passed(group, expiry, trusted_now_ms) && expiry > fresh.expiry_version;
         if !is_certain && expiry <= fix(group, None, deadline).await?.version {
             return Ok(None);
         }

@@ -85,6 +85,10 @@ impl TestClock {
     pub(crate) fn advance(&self, by: Duration) {
         self.ahead_ms.fetch_add(by.as_millis() as i64, Ordering::SeqCst);
     }
+
+    pub(crate) fn set_back(&self, by: Duration) {
+        self.ahead_ms.fetch_sub(by.as_millis() as i64, Ordering::SeqCst);
+    }
 }
 
 fn system_ms() -> u64 {
@@ -354,6 +358,7 @@ pub(crate) struct Node {
     pub(crate) gate: Arc<Gate>,
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) loads: Arc<Loads>,
     pub(crate) host: Arc<Host>,
     /// Delay before a replica applies committed entries.
     pub(crate) apply_delay_ms: Arc<AtomicU64>,
@@ -528,7 +533,7 @@ impl Nodes {
 
     /// Advances all timers of a paused clock, but not the nodes' wall clock.
     pub(crate) async fn advance_timers(&self, time: Duration) {
-        self.clock.ahead_ms.fetch_sub(time.as_millis() as i64, Ordering::SeqCst);
+        self.clock.set_back(time);
         tokio::time::advance(time).await;
     }
 
@@ -588,7 +593,7 @@ async fn start(
     let is_virtual = real_dir.is_none();
     let source = Arc::new(Source { cache: cache.clone(), is_virtual, ..Source::default() });
     let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
-    let (metrics, limits) = (Metrics::new(&Build::default()), Limits::new());
+    let (metrics, limits, loads) = (Metrics::new(&Build::default()), Limits::new(), Loads::new());
     let parts = RouterParts {
         node,
         map: cache.clone(),
@@ -600,7 +605,7 @@ async fn start(
         ids: RequestIds::new(1000 + id, clock),
         admission: Admission::new(4_000, 64 << 20, draining.clone()),
         metrics: metrics.clone(),
-        loads: Loads::new(),
+        loads: loads.clone(),
         slow_threshold: Duration::from_secs(60),
         exec: exec.clone(),
         lease: Timing::default().lease(),
@@ -619,6 +624,7 @@ async fn start(
         gate,
         draining,
         metrics,
+        loads,
         host,
         apply_delay_ms,
         log,

@@ -8,7 +8,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::clock::{Clock, HybridTime};
 
-use crate::service_harness::{Nodes, one_shard_map, put};
+use crate::service_harness::{Nodes, get, one_shard_map, put};
 use crate::service_scan::{fill, keys, pages, scan};
 use crate::service_split::split;
 
@@ -48,11 +48,57 @@ async fn short_reads_of_a_quiet_shard_write_nothing() {
         assert_eq!(keys(&pages(node, limited).await.unwrap()), all[..5]);
         let (keyspace, prefix) = ("rows".to_owned(), "a/".into());
         let entity = v1::ScanRequest { keyspace, prefix, ..request };
+        let (keyspace, read) = (entity.keyspace.clone(), entity.read.clone());
         assert_eq!(keys(&pages(node, entity).await.unwrap()), ["a/1"]);
+        let found = node.get(v1::GetRequest { keyspace, read, ..get("a/1") }).await.unwrap();
+        assert!(found.entry.is_some());
     }
     let batch = v1::BatchGetRequest { keys: all, ..Default::default() };
     nodes.one.execute(Operation::BatchGet(batch)).await.unwrap();
     assert_eq!(last_index(&nodes), before);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_get_of_a_key_that_expired_before_the_last_write_writes_nothing() {
+    let nodes = Nodes::start_with_one_shard().await;
+    nodes.one.put(v1::PutRequest { ttl_ms: 1_000, ..put("a", "v") }).await.unwrap();
+    nodes.clock.advance(QUIET);
+    let written = nodes.one.put(put("b", "v")).await.unwrap().version;
+    nodes.clock.advance(QUIET);
+    let before = last_index(&nodes);
+    let found = nodes.one.get(get("a")).await.unwrap();
+    assert_eq!((found.entry, last_index(&nodes)), (None, before));
+    assert!(found.served.unwrap().judged_at >= written, "a session never sees it again");
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_was_read_as_expired_stays_so_if_the_clocks_are_set_back() {
+    let nodes = Nodes::start_with_one_shard().await;
+    nodes.one.put(v1::PutRequest { ttl_ms: 8_000, ..put("a", "v") }).await.unwrap();
+    nodes.clock.advance(QUIET);
+    assert_eq!(nodes.one.value("a").await, None);
+    nodes.clock.set_back(QUIET);
+    assert_eq!(nodes.one.value("a").await, None);
+    assert!(keys(&pages(&nodes.one, short()).await.unwrap()).is_empty());
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_of_one_entity_guides_a_split_and_one_of_several_counts_against_it() {
+    let nodes = Nodes::start_with_one_shard().await;
+    fill(&nodes.one, 36).await;
+    let row = v1::PutRequest { keyspace: "rows".to_owned(), ..put("a/1", "v") };
+    nodes.one.put(row).await.unwrap();
+    let entity = v1::ScanRequest { keyspace: "rows".to_owned(), prefix: "a/".into(), ..short() };
+    pages(&nodes.one, entity).await.unwrap();
+    assert_eq!(nodes.one.loads.counts(ShardId(2)).batched, 0);
+    pages(&nodes.one, short()).await.unwrap();
+    assert_eq!(nodes.one.loads.counts(ShardId(2)).batched, 10);
+    let group = nodes.one.host.group(ShardId(2)).unwrap();
+    let load = group.split_points(Default::default()).await.unwrap().load;
+    assert_eq!(load.iter().map(|bucket| bucket.reads).sum::<u64>(), 5);
     nodes.stop().await;
 }
 
