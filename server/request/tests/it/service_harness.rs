@@ -585,8 +585,7 @@ async fn start(
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
     host.open_all(&recovery).await.expect("the host opens");
-    let node = NodeId(id);
-    let map = ShardMap::from_proto(map).expect("a valid map");
+    let (node, map) = (NodeId(id), ShardMap::from_proto(map).expect("a valid map"));
     create_groups(&host, &map, node).await;
     let cache = MapCache::new();
     cache.update(map).expect("the first map");
