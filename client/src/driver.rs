@@ -67,6 +67,7 @@ pub(crate) struct Driver {
     pub(crate) page_nodes: PageNodes,
     clock: ClockCheck,
     pushes: PushOrder,
+    pub(crate) backlogs: crate::queue::Backlogs,
     pub(crate) known_queues: parking_lot::Mutex<coracle_proto::queue::KnownQueues>,
     selector: ReplicaSelector,
     /// Hedging state for gets, and for batch gets and lists.
@@ -127,6 +128,7 @@ impl Driver {
             cache: CacheStore::new(settings.cache).map(Arc::new),
             clock: ClockCheck::new(settings.cache.ignores_wall_clock),
             pushes: PushOrder::default(),
+            backlogs: Default::default(),
             known_queues: Default::default(),
             watcher,
             settings,

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +33,7 @@ mod worker;
 
 pub use coracle_proto::queue_keys::BODY_BYTES_MAX;
 pub use retries::Retries;
+pub(crate) use take::Backlogs;
 pub use task::{Task, TaskId};
 #[doc(hidden)]
 pub use worker::{Answer, Interruption};
@@ -54,8 +54,6 @@ pub struct Queue {
     name: Arc<str>,
     visibility_timeout: Duration,
     retries: Retries,
-    /// Whether the last take got all that it asked for, so that the next need not wait first.
-    has_backlog: Arc<AtomicBool>,
 }
 
 /// A task that is due, delayed or taken.
@@ -126,7 +124,6 @@ impl Keyspace {
             name: Arc::from(name.into()),
             visibility_timeout: Duration::from_millis(LEASE_MS_DEFAULT),
             retries: Retries::OF_TASKS,
-            has_backlog: Arc::default(),
         }
     }
 

@@ -1,14 +1,16 @@
 //! Takes due tasks, and waits for them.
 //!
 //! A take is a write even if it finds nothing, and a wait is a read. So a worker waits first,
-//! unless its last take has shown a backlog.
+//! unless its client's last take from that queue has shown a backlog.
 
-use std::sync::atomic::Ordering;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::queue::{TAKE_TASKS_MAX, WAIT_MAX};
 use coracle_proto::v1;
 use coracle_proto::v1::queue_request::Kind;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::Queue;
@@ -24,6 +26,24 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Age of a taken task from which others probably wait behind it.
 const BACKLOG_AGE_MS: u64 = 100;
+/// Queues of which a client remembers a backlog. It forgets them all at the next.
+const BACKLOGS_MAX: usize = 1_024;
+
+/// The queues whose last take has shown a backlog, each with the keyspace of its handle. The client
+/// keeps them, because a caller may make a new handle for each take.
+#[derive(Default)]
+pub(crate) struct Backlogs(Mutex<BTreeSet<[Arc<str>; 2]>>);
+
+impl Backlogs {
+    fn set(&self, queue: [Arc<str>; 2], has_backlog: bool) {
+        let mut queues = self.0.lock();
+        if !has_backlog {
+            queues.remove(&queue);
+        } else if queues.insert(queue) && queues.len() > BACKLOGS_MAX {
+            queues.clear();
+        }
+    }
+}
 
 impl Queue {
     /// Waits for a due task and takes it. A call that fails or is dropped may have taken one, which
@@ -72,7 +92,7 @@ impl Queue {
         let tasks = &self.tasks().await?;
         let taken = take_from_leader(tasks, request, patience).await;
         let (taken, is_behind) = taken.map_err(self.explain())?;
-        self.has_backlog.store(is_behind && taken.len() == max, Ordering::Relaxed);
+        tasks.driver.backlogs.set(self.full_name(), is_behind && taken.len() == max);
         Ok(taken)
     }
 
@@ -103,13 +123,17 @@ impl Queue {
     /// false at `until`. Cancel-safe.
     pub(super) async fn should_take(&self, misses: u32, until: Instant) -> Result<bool, Error> {
         self.take_request(1)?;
-        if misses == 0 && self.has_backlog.load(Ordering::Relaxed) {
+        if misses == 0 && self.owner.context.driver.backlogs.0.lock().contains(&self.full_name()) {
             return Ok(true);
         }
         if misses > 1 {
             sleep_until(until.min(Instant::now() + pause_after(misses))).await;
         }
         self.wait(until.saturating_duration_since(Instant::now())).await
+    }
+
+    fn full_name(&self) -> [Arc<str>; 2] {
+        [self.owner.context.keyspace.clone(), self.name.clone()]
     }
 
     /// Checks the handle's settings, and returns them as a take of `max` tasks.

@@ -305,6 +305,23 @@ async fn idle_workers_write_nothing_and_leave_room_for_other_calls() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_handle_takes_from_a_backlog_without_a_wait() {
+    let (fake, queue) = start().await;
+    for _ in 0..10 {
+        queue.push("a").await.unwrap();
+    }
+    sleep(SECOND).await;
+    let kv = fake.client().await;
+    let next = async || assert_eq!(take(&kv.queue("jobs")).await.attempt(), 1);
+    next().await;
+    let before = kv.stats().requests;
+    for _ in 0..9 {
+        next().await;
+    }
+    assert_eq!(kv.stats().requests - before, 9);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wait_follows_the_leader() {
     let mishaps: [fn(&FakeCluster); 4] = [
         |_| {},
