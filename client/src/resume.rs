@@ -21,10 +21,12 @@ use crate::node_health::{Event, UNREACHABLE_AFTER};
 use crate::pipeline::Pipeline;
 use crate::span::CallSpan;
 
-/// What a scan does with the pages of a stream. With any of these it promises to resume only after
-/// the last page that it has read, so that its hold can end with it.
+/// What a scan does with the pages of a stream. Except with `First`, it promises to resume only
+/// after the last page that it has read, so that its hold can end with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
+    /// It reads the first, whose token its caller gets.
+    First,
     /// It reads all.
     ToEnd,
     /// It reads the first, and opens another stream for the next.
@@ -36,6 +38,7 @@ pub(crate) enum Reading {
 impl Reading {
     fn header(self) -> (&'static str, &'static str) {
         match self {
+            Reading::First => ("coracle-reads-first", "1"),
             Reading::ToEnd => ("coracle-reads-to-end", "1"),
             Reading::Page => ("coracle-reads-page", "next"),
             Reading::Renewal => ("coracle-reads-page", "renewal"),

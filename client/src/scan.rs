@@ -181,6 +181,12 @@ impl Scan {
         self.open(Some(Reading::ToEnd))
     }
 
+    /// Like [`Scan::pages`], for the clients of other languages, which take only the first page.
+    #[doc(hidden)]
+    pub fn first_page(self) -> Pages {
+        self.open(Some(Reading::First))
+    }
+
     /// Like [`Scan::pages_to_end`], for the clients of other languages, which take one page and
     /// resume for the next. They drop a page of one byte, which only keeps the version, and show
     /// that version to nobody.

@@ -190,7 +190,7 @@ async fn list(
 async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Result<Answer, Failure> {
     let Scan { at, to_end, .. } = call;
     let scan = scan_of(keyspace, call).timeout(deadline.remaining());
-    let mut pages = if to_end { scan.page_to_end() } else { scan.pages() };
+    let mut pages = if to_end { scan.page_to_end() } else { scan.first_page() };
     // An empty range has no page.
     let empty = || Page {
         entries: Vec::new(),

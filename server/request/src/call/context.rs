@@ -24,12 +24,16 @@ const READS_TO_END: &str = "coracle-reads-to-end";
 /// Header with the same promise, from a client that takes only the first page of this stream. Its
 /// value is `renewal` if the client drops that page, and otherwise `next`.
 const READS_PAGE: &str = "coracle-reads-page";
+/// Header from a client that takes only the first page of this stream, and promises nothing.
+const READS_FIRST: &str = "coracle-reads-first";
 
 /// What the client of a scan does with the pages of one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
     /// It may come back with the token of any.
     Unknown,
+    /// It reads the first, and may come back with its token more than once.
+    First,
     /// It reads all.
     ToEnd,
     /// It reads the first, and opens another stream for the next.
@@ -119,6 +123,7 @@ impl RequestContext {
             Some(value) if value == "next" => Reading::Page,
             Some(_) => Reading::Renewal,
             None if metadata.contains_key(READS_TO_END) => Reading::ToEnd,
+            None if metadata.contains_key(READS_FIRST) => Reading::First,
             None => Reading::Unknown,
         };
         let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));

@@ -45,7 +45,7 @@ pub fn open(mut scan: Scan, holds: Arc<Holds>, exec: &Arc<dyn Exec>) -> ScanStre
     scan.exec = Some(exec.clone());
     let (requests, receiver) = mpsc::channel(1);
     let (error_sender, error) = oneshot::channel();
-    let is_single_page = matches!(scan.ctx.reading, Reading::Page | Reading::Renewal);
+    let is_single_page = !matches!(scan.ctx.reading, Reading::Unknown | Reading::ToEnd);
     exec.spawn("scan", Box::pin(run(scan, holds, ReaderChannels { receiver, error_sender })));
     ScanStream { requests, error, is_single_page, finished: false }
 }
@@ -106,14 +106,15 @@ impl Progress {
         self.id.version = page.version;
         let is_end = match self.reading {
             _ if page.done && is_first && self.ignores_version => true,
-            Reading::Unknown => page.done && !self.has_sent && !self.is_resumed,
+            Reading::Unknown | Reading::First => page.done && !self.has_sent && !self.is_resumed,
             Reading::ToEnd | Reading::Page => page.done,
             Reading::Renewal => false,
         };
         self.has_sent |= !page.entries.is_empty();
+        let may_return = matches!(self.reading, Reading::Unknown | Reading::First);
         if is_end {
             self.end(is_old(&self.router, self.id.keyspace, page.version));
-        } else if self.reading == Reading::Unknown && (self.has_sent || self.is_resumed) {
+        } else if may_return && (self.has_sent || self.is_resumed) {
             self.holds.scans.record_token(self.id.keyspace.0, page.version);
         } else {
             self.keep_open();

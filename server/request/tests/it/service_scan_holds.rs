@@ -97,7 +97,10 @@ async fn stream_with(
 async fn page(node: &Node, request: &v1::ScanRequest, after: Option<&Page>) -> Result<Page, Fault> {
     let resume_token = after.map(|page| page.resume_token.clone()).unwrap_or_default();
     let request = v1::ScanRequest { resume_token, ..request.clone() };
-    stream(node, request, false).await.next().await.map(Option::unwrap)
+    let mut reader = stream_with(node, request, Some(("coracle-reads-first", "1"))).await;
+    let first = reader.next().await?.unwrap();
+    assert!(rest(&mut reader).await.is_empty(), "the node builds no page that would be dropped");
+    Ok(first)
 }
 
 async fn rest(reader: &mut ScanStream) -> Vec<Page> {
