@@ -20,6 +20,7 @@ pub mod key;
 pub mod value;
 mod versioned;
 pub mod filter;
+mod dead_runs;
 mod row_cache;
 mod read_speed;
 pub mod checkpoint;
@@ -56,6 +57,7 @@ pub use batch::{Batch, BatchOp, ResultOp};
 pub use cached_reads::CachedReads;
 pub use change_record::{ChangeRecord, ChangeWriter, change_records, mark_change_log_format};
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
+pub use dead_runs::{DeadRunSkipper, SkippedRun};
 pub use deletes::Deletes;
 #[doc(hidden)]
 pub use encrypted_env::EncryptedEnv;

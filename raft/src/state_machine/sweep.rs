@@ -180,7 +180,7 @@ impl AppliedState {
         let store = self.store()?;
         // Only a flush passes the thresholds to the compaction filter.
         self.flush()?;
-        store.engine().sweep(range, mode).map_err(io::Error::other)
+        store.sweep(range, mode).map_err(io::Error::other)
     }
 
     /// Tracks a keyspace's deletes from now on, and returns whether any are unreclaimed. Blocks

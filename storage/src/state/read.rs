@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use crate::error::Error;
+use crate::state::dead_runs::DeadRunSkipper;
 use crate::state::engine::{Cursor, View};
 use crate::state::filter::ArcFilter;
 use crate::state::key::{self, Kind};
@@ -108,6 +109,11 @@ impl<'a> Reader<'a> {
     /// Returns the underlying view, for non-data records.
     pub fn view(&self) -> &(dyn View + 'a) {
         &*self.view
+    }
+
+    /// Returns the skipper for a scan of the view at `version`, unless the reader has no caches.
+    pub fn skipper(&self, version: u64, reverse: bool) -> Option<DeadRunSkipper> {
+        self.rows.as_ref().map(|rows| rows.skipper(version, reverse))
     }
 
     /// Returns the newest version of a key at or below `version_max`, including tombstones and

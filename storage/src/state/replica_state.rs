@@ -14,7 +14,7 @@ use crate::state::batch::Batch;
 use crate::state::cached_reads::CachedReads;
 use crate::state::change_record::CHANGE_LOG_FORMAT;
 use crate::state::deletes::Deletes;
-use crate::state::engine::{Engine, Engines, OpenState};
+use crate::state::engine::{Engine, Engines, OpenState, SweepMode};
 use crate::state::filter::Filter;
 use crate::state::indexed_batch::IndexedBatch;
 use crate::state::key::{self, MetaName};
@@ -190,6 +190,13 @@ impl ReplicaState {
             self.invalidate_rows();
         }
         compacted
+    }
+
+    /// See [`Engine::sweep`].
+    pub fn sweep(&self, range: Range<Vec<u8>>, mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
+        let rest = self.engine.sweep(range.clone(), mode)?;
+        self.rows.dead_runs.lock().forget(&range.start[..]..rest.as_deref().unwrap_or(&range.end));
+        Ok(rest)
     }
 
     /// Empties the store's part of the row cache. Call it after the out-of-range keys are gone, and

@@ -34,6 +34,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
 use crate::state::batch::{Batch, BatchOp};
+use crate::state::dead_runs::{DeadRunSkipper, DeadRuns};
 use crate::state::key;
 use crate::state::versioned::{Versioned, versioned};
 use crate::state::write_attempt::WriteAttempt;
@@ -93,14 +94,15 @@ pub(crate) struct Rows {
     valid_from: AtomicU64,
     /// Last batch that touched each key stripe.
     stripes: Box<[Mutex<u64>]>,
+    pub(crate) dead_runs: Arc<Mutex<DeadRuns>>,
 }
 
 impl Rows {
     pub(crate) fn new(cache: Arc<RowCache>) -> Arc<Rows> {
         let store = cache.next_store.fetch_add(1, Ordering::Relaxed);
         let stripes = (0..STRIPES).map(|_| Mutex::default()).collect();
-        let (last_batch, completed, valid_from) = Default::default();
-        Arc::new(Rows { cache, store, last_batch, completed, valid_from, stripes })
+        let (last_batch, completed, valid_from, dead_runs) = Default::default();
+        Arc::new(Rows { cache, store, last_batch, completed, valid_from, stripes, dead_runs })
     }
 
     /// Returns a handle for a view taken after this call.
@@ -143,12 +145,12 @@ impl Rows {
     }
 
     fn begin_write(&self, last_batch: &mut u64, batch: &Batch) {
-        *last_batch += 1;
         if batch.ops.iter().any(|op| matches!(op, BatchOp::DeleteRange(..))) {
-            self.valid_from.store(*last_batch, Ordering::Release);
-        } else {
-            batch.ops.iter().for_each(|op| self.update_row(op, *last_batch));
+            return self.invalidate_locked(last_batch);
         }
+        *last_batch += 1;
+        batch.ops.iter().for_each(|op| self.update_row(op, *last_batch));
+        self.dead_runs.lock().begin_write(*last_batch, batch);
     }
 
     fn end_write<T>(&self, last_batch: &mut u64, written: Result<T, Error>) -> Result<T, Error> {
@@ -170,6 +172,7 @@ impl Rows {
     fn invalidate_locked(&self, last_batch: &mut u64) {
         *last_batch += 1;
         self.valid_from.store(*last_batch, Ordering::Release);
+        self.dead_runs.lock().invalidate(*last_batch);
     }
 
     /// Updates a written key's row, if cached: a key that was read once is usually read again.
@@ -247,6 +250,11 @@ impl ViewedRows {
         let Some(newest) = seek(u64::MAX)? else { return Ok(None) };
         self.insert(prefix, &newest);
         if newest.version <= version_max { Ok(Some(newest)) } else { seek(version_max) }
+    }
+
+    /// Returns the skipper of a scan through the view.
+    pub(crate) fn skipper(&self, version: u64, reverse: bool) -> DeadRunSkipper {
+        DeadRunSkipper::new(self.rows.dead_runs.clone(), self.batch, version, reverse)
     }
 
     fn valid_row(&self, prefix: &[u8]) -> Option<Row> {
@@ -412,6 +420,25 @@ mod tests {
             Some(7),
             "6 is written later but is older"
         );
+    }
+
+    #[test]
+    fn key_leaves_its_dead_run_before_it_is_written() {
+        let rows = Rows::new(RowCache::new(1 << 20, 0));
+        let skips_key = || {
+            let mut skipper = rows.for_next_view().skipper(9, false);
+            skipper.pass(&key::data_prefix(1, KEY), Some(1)).is_some()
+        };
+        let mut prover = rows.for_next_view().skipper(9, false);
+        for keyspace in [0; 64].into_iter().chain([2]) {
+            prover.pass(&key::data_prefix(keyspace, KEY), Some(1));
+        }
+        assert!(skips_key());
+        rows.write(put(7), |_| {
+            assert!(!skips_key(), "a concurrent scan may already see 7");
+            Ok(())
+        })
+        .expect("a write");
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod log_old_segments;
 mod state_change_log;
 mod state_checkpoint;
 mod state_compactions;
+mod state_dead_runs;
 mod state_engine;
 mod state_export;
 mod state_filter;

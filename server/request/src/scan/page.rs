@@ -25,7 +25,7 @@ use coracle_raft::state_machine::{IndexReader, ReadView};
 use coracle_raft::types::Position;
 use coracle_storage::Error as StorageError;
 use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
-use coracle_storage::state::{Cursor, View, key};
+use coracle_storage::state::{Cursor, DeadRunSkipper, View, key};
 use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
@@ -321,6 +321,7 @@ impl PageSpec {
     fn examined(&self, page: &Page) -> std::ops::Range<Vec<u8>> {
         let mut range = self.remaining.clone();
         match self.token.reverse {
+            _ if page.done => {}
             true => range.start = page.last_key.to_vec(),
             false => range.end = Some([&page.last_key[..], &[0]].concat()),
         }
@@ -445,9 +446,11 @@ impl PageSpec {
         if page.done {
             return Ok(Some(page));
         }
-        let (view, reverse) = (view.reader.view(), self.token.reverse);
+        let (reader, view, reverse) = (&view.reader, view.reader.view(), self.token.reverse);
         let cursor = view.seek(self.physical(&self.remaining), reverse)?;
         let mut keys = KeyIter::new(view, cursor, reverse, version);
+        // A check for changes must see every tombstone.
+        keys.skipper = reader.skipper(version, reverse).filter(|_| self.unchanged_since.is_none());
         if !self.keys_only && self.query.is_none() {
             keys.values = Some(BytesMut::with_capacity(VALUES_BYTES));
         }
@@ -578,6 +581,7 @@ struct KeyIter<'a> {
     /// What is left of [`EAGER_SEEKS`].
     eager_seeks: usize,
     dead: DeadKeys,
+    skipper: Option<DeadRunSkipper>,
 }
 
 /// Metadata of a key's visible version. [`KeyIter::take_value`] returns the value.
@@ -602,6 +606,7 @@ impl<'a> KeyIter<'a> {
             examined_bytes: 0,
             eager_seeks: 0,
             dead: DeadKeys::default(),
+            skipper: None,
         }
     }
 
@@ -609,9 +614,10 @@ impl<'a> KeyIter<'a> {
         self.examined >= EXAMINED_MAX || self.examined_bytes >= EXAMINED_BYTES_MAX
     }
 
-    /// Returns the next key with its version at the scan's, if any. That may be absent.
+    /// Returns the next key with its version at the scan's, if any. That may be absent. It
+    /// may leave out keys that are absent.
     fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
-        let mut found = None;
+        let (mut found, mut is_newest) = (None, true);
         let (mut steps, bytes_before) = (0, self.examined_bytes);
         let is_eager = self.eager_seeks > 0 && !self.reverse;
         self.eager_seeks = self.eager_seeks.saturating_sub(1);
@@ -624,6 +630,7 @@ impl<'a> KeyIter<'a> {
                 break;
             }
             steps += 1;
+            is_newest &= version <= self.version;
             self.examined += 1;
             self.examined_bytes += physical.len() + stored.len();
             // Versions sort newest first, so the first match wins going forward and the last in
@@ -642,15 +649,26 @@ impl<'a> KeyIter<'a> {
             }
             if steps > STEPS_BEFORE_SEEK || (is_eager && steps > 1 && found.is_some()) {
                 self.skip(&mut found)?;
+                // In reverse, the newest version comes last.
+                is_newest &= !self.reverse;
                 break;
             }
         }
         if steps == 0 {
             return Ok(None);
         }
-        if let Some(dead) = found.filter(|found| found.absent) {
+        let dead_since = found.filter(|it| it.absent).map(|it| it.version.max(it.expires_at));
+        if let Some(since) = dead_since {
             self.dead.count += 1 + (self.examined_bytes - bytes_before) / DEAD_KEY_BYTES;
-            self.dead.since = self.dead.since.max(dead.version).max(dead.expires_at);
+            self.dead.since = self.dead.since.max(since);
+        }
+        if let Some(skipper) = &mut self.skipper
+            && let Some(run) = skipper.pass(&self.prefix, dead_since.filter(|_| is_newest))
+        {
+            self.examined += STEPS_BEFORE_SEEK;
+            self.dead.count += run.keys;
+            self.dead.since = self.dead.since.max(run.since);
+            self.cursor.seek_to(&run.past)?;
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
         keyspace.ok_or_else(|| corruption(&self.prefix))?;

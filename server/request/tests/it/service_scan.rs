@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -262,9 +262,6 @@ async fn short_scan_sends_one_request_per_shard() {
 async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let nodes = Nodes::start().await;
     let row = |number: usize| Bytes::from(format!("r/{number:06}"));
-    let value =
-        || v1::operation::Kind::Put(v1::PutOperation { value: "v".into(), ..Default::default() });
-    let gone = || v1::operation::Kind::Delete(v1::DeleteOperation {});
     for number in (0..36_000).step_by(1_000) {
         write_rows(&nodes.one, number, gone).await;
     }
@@ -279,6 +276,9 @@ async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let shard = shard_of("rows", "r/");
     assert!(found.iter().all(|page| page.served.is_some_and(|served| served.shard == shard)));
     assert!(found.iter().all(|page| page.version == found[0].version));
+    let again = pages(&nodes.two, rows.clone()).await.unwrap();
+    assert!(!again[0].entries.is_empty(), "the next scan seeks past them");
+    assert_eq!(keys(&again), expected);
 
     let backwards = v1::ScanRequest { reverse: true, limit: 3, ..rows };
     let found = pages(&nodes.one, backwards).await.unwrap();
@@ -287,6 +287,95 @@ async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let found = keys(&pages(&nodes.one, every).await.unwrap());
     assert_eq!((found.len(), found.last()), (1_001, Some(&Bytes::from("s/1"))));
     nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipping_tombstones_hides_no_older_or_newer_version() {
+    for reverse in [false, true] {
+        let nodes = Nodes::start().await;
+        let (keyspace, prefix) = ("rows".to_owned(), Bytes::from("r/"));
+        let rows = v1::ScanRequest { keyspace, prefix, reverse, ..scan() };
+        let with = |read| pages(&nodes.one, v1::ScanRequest { read, ..rows.clone() });
+        let at = |at_version| with(Some(v1::ReadOptions { at_version, ..Default::default() }));
+        let row = |key| v1::PutRequest { keyspace: "rows".into(), ..put(key, "v") };
+        write_rows(&nodes.one, 0, value).await;
+        let before = with(None).await.unwrap()[0].version;
+        // A scan seeks past so many versions.
+        for _ in 0..20 {
+            nodes.one.put(row("r/000700")).await.unwrap();
+        }
+        write_rows(&nodes.one, 0, gone).await;
+        let empty = nodes.one.put(row("s/")).await.unwrap().version;
+        let mut revived = vec!["r/000300", "r/000700"];
+        for key in &revived {
+            nodes.one.put(row(key)).await.unwrap();
+        }
+        if reverse {
+            revived.reverse();
+        }
+        for _ in 0..2 {
+            assert!(keys(&at(empty).await.unwrap()).is_empty());
+            assert_eq!(keys(&with(None).await.unwrap()), revived);
+            assert_eq!(keys(&at(before).await.unwrap()).len(), 1_000);
+        }
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_keys_are_not_skipped_at_an_earlier_version() {
+    let nodes = Nodes::start().await;
+    let rows = v1::ScanRequest { keyspace: "rows".into(), prefix: "r/".into(), ..scan() };
+    let brief =
+        || v1::operation::Kind::Put(v1::PutOperation { ttl_ms: 1_000, ..Default::default() });
+    write_rows(&nodes.one, 0, brief).await;
+    let at_version = pages(&nodes.one, rows.clone()).await.unwrap()[0].version;
+    nodes.clock.advance(Duration::from_secs(2));
+    assert!(keys(&pages(&nodes.one, rows.clone()).await.unwrap()).is_empty());
+    let read = Some(v1::ReadOptions { at_version, ..Default::default() });
+    let earlier = pages(&nodes.one, v1::ScanRequest { read, ..rows }).await.unwrap();
+    assert_eq!(keys(&earlier).len(), 1_000);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_for_changes_skips_no_tombstone() {
+    let nodes = Nodes::start().await;
+    let (keyspace, prefix) = ("rows".to_owned(), Bytes::from("r/"));
+    let rows = v1::ScanRequest { keyspace, prefix, ..scan() };
+    write_rows(&nodes.one, 0, gone).await;
+    let unchanged_since = pages(&nodes.one, rows.clone()).await.unwrap()[0].version;
+    let (keyspace, key) = ("rows".to_owned(), Bytes::from("r/000501"));
+    let put = v1::PutRequest { keyspace: keyspace.clone(), ..put("r/000501", "v") };
+    nodes.one.put(put).await.unwrap();
+    let delete = v1::DeleteRequest { keyspace, key, ..Default::default() };
+    nodes.one.execute(Operation::Delete(delete)).await.unwrap();
+    // By then a scan joins the runs around that key.
+    for _ in 0..40 {
+        nodes
+            .one
+            .put(v1::PutRequest {
+                keyspace: "rows".into(),
+                key: "r/z".into(),
+                ..Default::default()
+            })
+            .await
+            .unwrap();
+    }
+    let rows = v1::ScanRequest { end: "r/z".into(), ..rows };
+    pages(&nodes.one, rows.clone()).await.unwrap();
+    let read = Some(v1::ReadOptions { unchanged_since, ..Default::default() });
+    let changed = pages(&nodes.one, v1::ScanRequest { read, ..rows }).await.unwrap_err();
+    assert_eq!(changed.text(metadata::KEY), Some("r/000501"));
+    nodes.stop().await;
+}
+
+fn value() -> v1::operation::Kind {
+    v1::operation::Kind::Put(v1::PutOperation { value: "v".into(), ..Default::default() })
+}
+
+fn gone() -> v1::operation::Kind {
+    v1::operation::Kind::Delete(v1::DeleteOperation {})
 }
 
 /// Puts or deletes a thousand rows of the entity `r` at once.
@@ -304,11 +393,12 @@ async fn write_rows(node: &Node, first: usize, kind: fn() -> v1::operation::Kind
 #[tokio::test(start_paused = true)]
 async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
     let nodes = Nodes::start().await;
-    // More than three shard pages of tombstones.
-    for first in (0..100_000).step_by(1_000) {
-        let gone = || v1::operation::Kind::Delete(v1::DeleteOperation {});
-        write_rows(&nodes.one, first, gone).await;
-    }
+    // More than three shard pages of tombstones, which no scan has passed yet.
+    let delete_all = async || {
+        for first in (0..100_000).step_by(1_000) {
+            write_rows(&nodes.one, first, gone).await;
+        }
+    };
     let around = ["a", "b", "c", "d", "q", "s", "t", "u", "v"].map(|row| format!("{row}/1"));
     for key in &around {
         nodes.one.put(v1::PutRequest { keyspace: "rows".into(), ..put(key, "v") }).await.unwrap();
@@ -320,6 +410,7 @@ async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
     for reverse in [false, true] {
         let request = v1::ScanRequest { keyspace: "rows".into(), reverse, ..scan() };
         let (mut found, mut token) = (Vec::new(), Bytes::new());
+        delete_all().await;
         loop {
             let resumed = v1::ScanRequest { resume_token: token.clone(), ..request.clone() };
             let call = RequestContext::client(None);
@@ -337,6 +428,9 @@ async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
         assert!(found.iter().any(|page| page.entries.is_empty() && !page.done));
         assert_eq!(keys(&found), expected);
         assert!(found.iter().all(|page| page.version == found[0].version));
+        if reverse {
+            delete_all().await;
+        }
         let whole = pages(away, request).await.unwrap();
         assert_eq!(keys(&whole), expected, "on one stream");
         expected.reverse();
