@@ -77,6 +77,9 @@ struct ProgramsOptions {
     /// short scans: 8]
     #[arg(long, alias = "clients", value_name = "N")]
     callers: Option<usize>,
+    /// Give each caller a client of its own, as beside PostgreSQL
+    #[arg(long, requires = "callers")]
+    separate: bool,
     /// Puts, gets, short scans or votes per second; 0 for a closed loop, or a spike's usual start
     #[arg(long, default_value_t = 0, value_name = "R")]
     rate: u64,
@@ -274,7 +277,9 @@ impl ProgramsOptions {
                 for (name, path) in names(&self.programs).into_iter().zip(&self.programs) {
                     let program = program(Some(path.clone()))?;
                     let nodes = ClusterOptions { program, shards, ..common.clone() };
-                    variants.push(Variant::new(name, nodes));
+                    let variant = Variant::new(name, nodes);
+                    let clients = self.callers.filter(|_| self.separate).unwrap_or(variant.clients);
+                    variants.push(Variant { clients, ..variant });
                 }
                 if self.etcd && work.runs_on_etcd() {
                     variants.push(Variant::etcd(&common));
@@ -293,8 +298,9 @@ impl ProgramsOptions {
 
     fn work(&self, load: Load) -> Work {
         let callers = self.callers.unwrap_or(if self.spike { spike::CALLERS } else { CALLERS });
-        let (rate, keys, is_unary) = (self.rate, self.keys, self.unary);
-        let calls = |reads| Calls { callers, rate, is_unary, keys, ..Calls::reads(reads) };
+        let (rate, keys, is_unary, is_separate) = (self.rate, self.keys, self.unary, self.separate);
+        let calls =
+            |reads| Calls { callers, rate, is_unary, is_separate, keys, ..Calls::reads(reads) };
         let chat = |action| Chat { action, keys, callers: self.callers.unwrap_or(chat::CALLERS) };
         let messages = |act| Work::Messages { act, callers: self.callers.unwrap_or(chat::CALLERS) };
         let count = self.callers.unwrap_or(WORKERS);
