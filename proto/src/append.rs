@@ -48,7 +48,7 @@ pub fn check_entity(keyspace: &Keyspace, operation: &v1::Operation) -> Result<()
 /// Returns the error for an append outside the home of a `Commit`. Only there is the number drawn
 /// in the log entry that decides the batch.
 pub fn away_from_home() -> Fault {
-    let message = "all appends of a batch or transaction must belong to one entity, which in a \
-                   Commit is that of its first item: append to others in calls of their own";
+    let message = "all appends of a batch or transaction must belong to one entity: append to \
+                   others in calls of their own. Over plain gRPC, that entity must come first";
     Fault::invalid("items", message)
 }

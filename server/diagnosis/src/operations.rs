@@ -91,8 +91,8 @@ fn stalled(view: &View<'_>) -> Option<Draft> {
             .severity(Severity::Info),
         None if causes.contains(&StallCause::NoGain) => draft
             .advice(
-                "for a higher peak, give the nodes more cores, or keep each batch within one \
-                 entity. To split anyway: coracle shard split",
+                "for a higher peak, give the nodes more cores, or keep each batch and list within \
+                 one entity. To split anyway: coracle shard split",
             )
             .severity(Severity::Info),
         // A small cluster, or a shard that cannot split, may be just what its operator wants.
