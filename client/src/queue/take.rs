@@ -91,9 +91,9 @@ impl Queue {
         }
         let tasks = &self.tasks().await?;
         let taken = take_from_leader(tasks, request, patience).await;
-        let (taken, is_behind) = taken.map_err(self.explain())?;
-        tasks.driver.backlogs.set(self.full_name(), is_behind && taken.len() == max);
-        Ok(taken)
+        let has_more = taken.as_ref().is_ok_and(|(got, is_behind)| *is_behind && got.len() == max);
+        tasks.driver.backlogs.set(self.full_name(), has_more);
+        Ok(taken.map_err(self.explain())?.0)
     }
 
     /// Waits up to `timeout` until a task is due, and takes nothing. Returns true if one probably

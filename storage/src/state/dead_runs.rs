@@ -156,8 +156,8 @@ fn listed_bytes(physical: &PhysicalKey) -> usize {
 
 /// Dead keys that a scan need not pass.
 pub struct SkippedRun {
-    /// The physical key at which its cursor goes on.
-    pub past: Vec<u8>,
+    /// Their physical keys. The scan's cursor goes on at the end, or in reverse at the start.
+    pub range: Range<Vec<u8>>,
     /// An estimate of their number.
     pub keys: usize,
     /// The version from which all are dead.
@@ -170,7 +170,6 @@ pub struct DeadRunSkipper {
     /// The last batch that the scan's view is sure to see.
     batch: u64,
     version: u64,
-    reverse: bool,
     /// The dead keys in a row since the last seek: their number, the prefix of the first, and the
     /// version from which all are dead.
     keys: usize,
@@ -181,14 +180,14 @@ pub struct DeadRunSkipper {
 }
 
 impl DeadRunSkipper {
-    pub(crate) fn new(runs: Arc<Mutex<DeadRuns>>, batch: u64, version: u64, reverse: bool) -> Self {
+    pub(crate) fn new(runs: Arc<Mutex<DeadRuns>>, batch: u64, version: u64) -> Self {
         let (keys, first, since, skipped) = Default::default();
-        DeadRunSkipper { runs, batch, version, reverse, keys, first, since, skipped }
+        DeadRunSkipper { runs, batch, version, keys, first, since, skipped }
     }
 
-    /// Notes a key that the scan has passed, by its data prefix. The scan must name every key.
-    /// `dead_since` is the version from which the key is dead, if its newest version is dead at the
-    /// scan's. Returns the run that the scan must now seek past.
+    /// Notes a key that the scan has passed, by its data prefix. The scan must name every key,
+    /// in either order. `dead_since` is the version from which the key is dead, if its newest
+    /// version is dead at the scan's. Returns the run that the scan must now seek past.
     pub fn pass(&mut self, prefix: &[u8], dead_since: Option<u64>) -> Option<SkippedRun> {
         let Some(since) = dead_since else {
             (self.keys, self.skipped) = (0, None);
@@ -214,8 +213,7 @@ impl DeadRunSkipper {
             }
             return None;
         };
-        let past = if self.reverse { run.range.start.clone() } else { run.range.end.clone() };
-        let skipped = SkippedRun { past, keys: run.keys, since: run.since };
+        let skipped = SkippedRun { range: run.range.clone(), keys: run.keys, since: run.since };
         let is_settled = run.batch + SETTLED_BATCHES <= batch;
         if let Some(Run { range, since, keys, .. }) = self.skipped.take().filter(|_| is_settled) {
             let range = range.start.min(run.range.start)..range.end.max(run.range.end);

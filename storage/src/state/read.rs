@@ -112,8 +112,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the skipper for a scan of the view at `version`, unless the reader has no caches.
-    pub fn skipper(&self, version: u64, reverse: bool) -> Option<DeadRunSkipper> {
-        self.rows.as_ref().map(|rows| rows.skipper(version, reverse))
+    pub fn skipper(&self, version: u64) -> Option<DeadRunSkipper> {
+        self.rows.as_ref().map(|rows| rows.skipper(version))
     }
 
     /// Returns the newest version of a key at or below `version_max`, including tombstones and

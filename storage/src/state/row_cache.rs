@@ -253,8 +253,8 @@ impl ViewedRows {
     }
 
     /// Returns the skipper of a scan through the view.
-    pub(crate) fn skipper(&self, version: u64, reverse: bool) -> DeadRunSkipper {
-        DeadRunSkipper::new(self.rows.dead_runs.clone(), self.batch, version, reverse)
+    pub(crate) fn skipper(&self, version: u64) -> DeadRunSkipper {
+        DeadRunSkipper::new(self.rows.dead_runs.clone(), self.batch, version)
     }
 
     fn valid_row(&self, prefix: &[u8]) -> Option<Row> {
@@ -426,10 +426,10 @@ mod tests {
     fn key_leaves_its_dead_run_before_it_is_written() {
         let rows = Rows::new(RowCache::new(1 << 20, 0));
         let skips_key = || {
-            let mut skipper = rows.for_next_view().skipper(9, false);
+            let mut skipper = rows.for_next_view().skipper(9);
             skipper.pass(&key::data_prefix(1, KEY), Some(1)).is_some()
         };
-        let mut prover = rows.for_next_view().skipper(9, false);
+        let mut prover = rows.for_next_view().skipper(9);
         for keyspace in [0; 64].into_iter().chain([2]) {
             prover.pass(&key::data_prefix(keyspace, KEY), Some(1));
         }

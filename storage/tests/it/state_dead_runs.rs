@@ -27,7 +27,7 @@ fn scan(reader: &Reader<'_>, keys: Range<u16>, version: u64, reverse: bool) -> u
     let [start, end] = [keys.start, keys.end].map(|it| it.to_be_bytes().to_vec());
     let range = key::data_range(1, &start, Some(&end));
     let mut cursor = reader.view().seek(range, reverse).expect("a cursor");
-    let mut skipper = reader.skipper(version, reverse).expect("a reader with caches");
+    let mut skipper = reader.skipper(version).expect("a reader with caches");
     let (mut found, mut passed) = (Vec::new(), 0);
     while let Some((physical, _)) = cursor.next().expect("an entry") {
         let prefix = key::split_data(&physical).expect("a data key").0;
@@ -35,17 +35,21 @@ fn scan(reader: &Reader<'_>, keys: Range<u16>, version: u64, reverse: bool) -> u
             cursor.advance();
         }
         let (_, name) = key::decode_prefix(prefix).expect("a data key");
-        let [visible, newest] = [version, u64::MAX].map(|at| reader.get_at(1, &name, at).unwrap());
+        let [visible, newest] =
+            [version, u64::MAX].map(|at| reader.get_at(1, &name, at).expect("a read"));
         let dead = newest.filter(|it| it.version <= version && it.is_absent_at(version));
         found.extend(visible.filter(|it| !it.is_absent_at(version)).map(|_| name));
         passed += 1;
         let dead_since = dead.map(|it| it.version.max(it.expires_at_version));
         if let Some(run) = skipper.pass(prefix, dead_since) {
-            cursor.seek_to(&run.past).expect("a seek");
+            cursor
+                .seek_to(if reverse { &run.range.start } else { &run.range.end })
+                .expect("a seek");
         }
     }
-    let plain = reader.scan(1, KeyRange { start, end: Some(end) }, reverse, version).unwrap();
-    assert_eq!(found, plain.map(|it| it.unwrap().key.to_vec()).collect::<Vec<_>>());
+    let plain =
+        reader.scan(1, KeyRange { start, end: Some(end) }, reverse, version).expect("a scan");
+    assert_eq!(found, plain.map(|it| it.expect("a key").key.to_vec()).collect::<Vec<_>>());
     passed
 }
 

@@ -129,12 +129,14 @@ pub(crate) struct Page {
 }
 
 /// The deleted and expired keys that a page skipped.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 struct DeadKeys {
     /// Their number, with large ones counted several times.
     count: usize,
     /// The version from which all of them are dead.
     since: u64,
+    /// The physical keys around the runs that were counted. They can lie beyond the page.
+    runs: Option<std::ops::Range<Vec<u8>>>,
 }
 
 impl Page {
@@ -317,15 +319,14 @@ impl PageSpec {
         }
     }
 
-    /// Returns the physical keys that a page has examined.
+    /// Returns the physical keys that a page has examined or skipped.
     fn examined(&self, page: &Page) -> std::ops::Range<Vec<u8>> {
         let mut range = self.remaining.clone();
         match self.token.reverse {
-            _ if page.done => {}
             true => range.start = page.last_key.to_vec(),
             false => range.end = Some([&page.last_key[..], &[0]].concat()),
         }
-        self.physical(&range)
+        hull(self.physical(&range), page.dead.runs.clone())
     }
 
     fn physical(&self, range: &Range) -> std::ops::Range<Vec<u8>> {
@@ -450,7 +451,7 @@ impl PageSpec {
         let cursor = view.seek(self.physical(&self.remaining), reverse)?;
         let mut keys = KeyIter::new(view, cursor, reverse, version);
         // A check for changes must see every tombstone.
-        keys.skipper = reader.skipper(version, reverse).filter(|_| self.unchanged_since.is_none());
+        keys.skipper = reader.skipper(version).filter(|_| self.unchanged_since.is_none());
         if !self.keys_only && self.query.is_none() {
             keys.values = Some(BytesMut::with_capacity(VALUES_BYTES));
         }
@@ -668,7 +669,8 @@ impl<'a> KeyIter<'a> {
             self.examined += STEPS_BEFORE_SEEK;
             self.dead.count += run.keys;
             self.dead.since = self.dead.since.max(run.since);
-            self.cursor.seek_to(&run.past)?;
+            self.cursor.seek_to(if self.reverse { &run.range.start } else { &run.range.end })?;
+            self.dead.runs = Some(hull(run.range, self.dead.runs.take()));
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
         keyspace.ok_or_else(|| corruption(&self.prefix))?;
@@ -723,6 +725,12 @@ fn decode_version(
         values.extend_from_slice(&stored[HEADER_BYTES..]);
     }
     Ok(VisibleVersion { version, expires_at, absent })
+}
+
+/// Returns the smallest range that contains both.
+fn hull<T: Ord>(one: std::ops::Range<T>, other: Option<std::ops::Range<T>>) -> std::ops::Range<T> {
+    let Some(other) = other else { return one };
+    one.start.min(other.start)..one.end.max(other.end)
 }
 
 fn split(physical: &[u8]) -> Result<(&[u8], u64), StorageError> {
