@@ -131,7 +131,7 @@ pub(crate) struct Page {
 /// The deleted and expired keys that a page skipped.
 #[derive(Debug, Default)]
 struct DeadKeys {
-    /// Their number, with large ones counted several times.
+    /// Their number. Large ones count several times, unless a skipped run had them.
     count: usize,
     /// The version from which all of them are dead.
     since: u64,

@@ -300,7 +300,7 @@ async fn skipping_tombstones_hides_no_older_or_newer_version() {
         let row = |key| v1::PutRequest { keyspace: "rows".into(), ..put(key, "v") };
         write_rows(&nodes.one, 0, value).await;
         let before = with(None).await.unwrap()[0].version;
-        // A scan seeks past so many versions.
+        // More than `STEPS_BEFORE_SEEK` versions, so that a reverse scan never sees the newest.
         for _ in 0..20 {
             nodes.one.put(row("r/000700")).await.unwrap();
         }
