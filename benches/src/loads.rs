@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use crate::binding::System;
 use crate::cluster::{Cluster, ClusterOptions, connect, connect_one};
 use crate::failure::Failure;
-use crate::load::{self, LoadOptions, NOT_STARTED};
+use crate::load::{self, LoadOptions};
 use crate::metrics::ThreadTimes;
 use crate::page::{self, NONE};
 use crate::report::Row;
@@ -144,8 +144,6 @@ impl Target {
         for (error, count) in warmup.all().errors {
             *row.errors.entry(error).or_default() += count;
         }
-        // A call that was never sent lowers the rate, but has not failed.
-        row.errors.remove(NOT_STARTED);
         Ok(row)
     }
 }

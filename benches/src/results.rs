@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+use crate::load::NOT_STARTED;
 use crate::page::NONE;
 use crate::report::{self, Row};
 
@@ -153,11 +154,12 @@ impl Results {
     }
 
     /// Lists the failed operations of all rounds by cell and error, as a paragraph of Markdown.
-    /// It is empty if none failed.
+    /// It is empty if none failed. One that was never sent lowers the rate, but has not failed.
     pub fn failures_text(&self) -> String {
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         for (cell, rows) in &self.rows {
-            for (error, count) in rows.iter().flat_map(|row| &row.errors) {
+            let errors = rows.iter().flat_map(|row| &row.errors);
+            for (error, count) in errors.filter(|(error, _)| *error != NOT_STARTED) {
                 *counts.entry(format!("{cell}: `{error}`")).or_default() += count;
             }
         }
@@ -217,7 +219,10 @@ mod tests {
         let mut row = Row::figure("x", 1.0);
         row.errors.insert("wrong: a key is gone".to_owned(), 3);
         row.errors.insert("TimedOut".to_owned(), 1);
+        row.errors.insert(NOT_STARTED.to_owned(), 5);
         results.record("get/ours", row);
+        let failures = "- get/ours: `TimedOut` (1)\n- get/ours: `wrong: a key is gone` (3)\n";
+        assert_eq!(results.failures_text(), format!("\nThese calls failed:\n\n{failures}"));
         assert_eq!(results.wrong(), ["get/ours: wrong: a key is gone (3 times)"]);
         drop(results);
         let line: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
