@@ -150,7 +150,8 @@ impl Moments {
         };
         objects.retain(|(name, _)| name.contains(kind));
         let (name, bytes) = objects.get(rng.below(objects.len().max(1) as u64) as usize)?.clone();
-        if kind == "/base/" && rng.one_in(2) {
+        // A base's object `complete` has no bit to flip.
+        if kind == "/base/" && (rng.one_in(2) || bytes.is_empty()) {
             self.buckets.remove(&name);
         } else {
             let mut flipped = bytes.to_vec();
