@@ -303,7 +303,12 @@ mod tests {
 
     #[test]
     fn a_backlog_is_unhealthy_but_holds_up_no_restart() {
-        for (problem, may_restart) in [(Problem::QueueLate, true), (Problem::DeadTasks, false)] {
+        for (problem, may_restart) in [
+            (Problem::QueueLate, true),
+            (Problem::DeadTasks, true),
+            (Problem::DeadLetters, true),
+            (Problem::SubscriptionLate, false),
+        ] {
             let (problem, severity) = (problem.name().to_owned(), v1::Severity::Warning.into());
             let findings = vec![v1::Finding { problem, severity, ..Default::default() }];
             let diagnosis =

@@ -199,17 +199,19 @@ impl Problem {
         if self == Problem::KeysContended { Severity::Info } else { self.severity() }
     }
 
-    /// Returns whether an application has work waiting, data to delete, results to release, an
-    /// index to fill, or a backup or grants to create, which says nothing against a restart.
+    /// Returns whether an application has waiting or dead work, data to delete, results to release,
+    /// an index to fill, or a backup or grants to create, which says nothing against a restart.
     pub fn is_backlog(self) -> bool {
         use Problem::{
-            GrantsIgnored, IndexStuck, QueueLate, QuotaExceeded, ResultsUnreleased,
-            RingWithoutBackup, SubscriptionStalled,
+            DeadLetters, DeadTasks, GrantsIgnored, IndexStuck, QueueLate, QuotaExceeded,
+            ResultsUnreleased, RingWithoutBackup, SubscriptionStalled,
         };
         matches!(
             self,
             QueueLate
+                | DeadTasks
                 | SubscriptionStalled
+                | DeadLetters
                 | QuotaExceeded
                 | RingWithoutBackup
                 | GrantsIgnored

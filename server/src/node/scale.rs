@@ -36,9 +36,9 @@ pub(super) fn note_problems(ctx: &NodeContext, mut found: impl Iterator<Item = P
 
 /// Exempts what a shrink causes itself, and what may last for ever in a cluster that works.
 fn delays_shrink(problem: Problem) -> bool {
-    use Problem::{DeadLetters, DeadTasks, Insecure, NodeUnused};
+    use Problem::{Insecure, NodeUnused};
     problem.finding_severity() != v1::Severity::Info
-        && !matches!(problem, NodeUnused | Insecure | DeadLetters | DeadTasks)
+        && !matches!(problem, NodeUnused | Insecure)
         && !problem.is_backlog()
 }
 
