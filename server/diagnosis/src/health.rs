@@ -253,7 +253,7 @@ impl Health {
             let Survival { nodes, zone, region } = all.unwrap_or_default();
             (self.nodes_to_lose, self.zone_to_lose, self.region_to_lose) = (nodes, zone, region);
         }
-        let is_sound = |node: u64| !blocked.contains(&node) && !view.is_restarting(node);
+        let is_sound = |node: u64| !blocked.contains(&node) && !view.explains_silence(node);
         let controller = view.shards.get(&0).and_then(|it| it.leader).filter(|_| view.has_rings());
         let is_needed = |(one, other): &(u64, u64)| {
             let mut shards = view.shards_on(*one).iter().filter_map(|id| view.shards.get(id));

@@ -320,7 +320,7 @@ fn broken_links(view: &View<'_>, findings: &mut Findings) {
     let is_sound = |node: u64| {
         view.members.contains_key(&node)
             && runs(node)
-            && !view.is_restarting(node)
+            && !view.explains_silence(node)
             && !findings.has(Problem::Isolated, node)
     };
     let mut silent: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
@@ -339,11 +339,13 @@ fn broken_links(view: &View<'_>, findings: &mut Findings) {
             let why = dial_errors(view, |from, to| {
                 from == *node && others.contains(&to) || to == *node && others.contains(&from)
             });
+            let is_settling =
+                view.is_restarting(*node) || others.iter().all(|it| view.is_restarting(*it));
             let others = node_list(&others);
             let evidence = format!("has no contact with {others}, although they run{why}");
             let advice = format!("repair the network between n{node} and {others}");
             let draft = Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice);
-            findings.add(draft.not_caused_by(&STORAGE_PROBLEMS));
+            findings.add(draft.not_caused_by(&STORAGE_PROBLEMS).quiet_if(is_settling));
         }
     }
 }

@@ -213,6 +213,11 @@ impl<'a> View<'a> {
         self.status(node).is_some_and(|status| status.draining || status.uptime_ms < SETTLING_MS)
     }
 
+    /// Returns whether the node's own start or stop may explain why a link of it is silent.
+    pub(super) fn explains_silence(&self, node: u64) -> bool {
+        self.status(node).is_some_and(|status| status.draining || status.uptime_ms < DOWN_MS)
+    }
+
     /// Returns whether nothing shows that the voter on `node` has failed.
     pub(super) fn may_vote(&self, shard: &ShardView<'_>, node: u64) -> bool {
         !self.is_down(node) && !self.is_starting(node) && !shard.is_stopped_on(node)

@@ -156,6 +156,21 @@ fn one_broken_link_is_listed_once() {
 }
 
 #[test]
+fn a_broken_link_is_listed_ten_seconds_after_a_start_and_raises_its_alert_later() {
+    for restarted in [2, 3] {
+        for (uptime_ms, is_listed, has_alert) in
+            [(9_000, false, false), (10_000, true, false), (30_000, true, true)]
+        {
+            let mut snapshot = cluster(3);
+            cut(&mut snapshot, 2, 3);
+            status(&mut snapshot, restarted).uptime_ms = uptime_ms;
+            assert_eq!(found(&snapshot) == ["network_slow n3"], is_listed, "{uptime_ms}");
+            assert_eq!(alerts(&snapshot) == ["network_slow/n3=1"], has_alert, "{uptime_ms}");
+        }
+    }
+}
+
+#[test]
 fn a_disk_does_not_explain_a_broken_link() {
     for name in ["disk_slow", "disk_full", "replica_stalled"] {
         let mut snapshot = cluster(3);
