@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import payload
+import toolchain
 from host import MACHINE, Failure, expect, retry, run, say, scratch_directory, write
 
 # The oldest that was tried. Debian 12 and Ubuntu 24.04 both have it.
@@ -55,6 +56,9 @@ REARRANGE = (
     *("--lite", "--reorder-blocks=ext-tsp", "--reorder-functions=cdsort", "--split-functions"),
     *("--split-all-cold", "--update-debug-sections", "--use-gnu-stack", "--bolt-info=0"),
 )
+
+# With this library preloaded, Rust's standard library panics when the program first reads a clock.
+FAILING_CLOCK = "int clock_gettime(int clock, void *time) { return -1; }\n"
 
 PT_NOTE, PT_GNU_STACK, READ_WRITE = 4, 0x6474E551, 6
 PROGRAM_HEADER = struct.Struct("<2I6Q")
@@ -105,7 +109,10 @@ def rearrange(plain: Path, profile: Path, arranged: Path) -> None:
         payload.split(arranged, packed, scratch / "coracle.debug")
         headers = run("readelf", "--wide", "--program-headers", packed)
         expect(re.search(r"GNU_STACK .* RW ", headers), f"the stack is executable:\n{headers}")
-        before, after = _backtrace(plain), _backtrace(packed)
+        source, clock = scratch / "clock.c", scratch / "clock.so"
+        write(source, FAILING_CLOCK)
+        run(toolchain.environment()["CC"], "-shared", "-fPIC", source, "-o", clock)
+        before, after = _backtrace(plain, clock), _backtrace(packed, clock)
         expect(before == after, f"a backtrace has changed from\n{before}\nto\n{after}")
     say(f"arranged {used[1]} functions; a panic unwinds with the same backtrace")
 
@@ -138,9 +145,9 @@ def _forbid_code_on_stack(program: Path) -> None:
         file.write(PROGRAM_HEADER.pack(PT_GNU_STACK, READ_WRITE, 0, 0, 0, 0, 0, 16))
 
 
-def _backtrace(program: Path) -> str:
-    """Returns the files and lines of a panic in code that was moved: no thread gets its stack."""
-    env = {**os.environ, "RUST_MIN_STACK": str(2**62), "RUST_BACKTRACE": "1"}
+def _backtrace(program: Path, clock: Path) -> str:
+    """Returns the files and lines of a panic in code that was moved."""
+    env = {**os.environ, "LD_PRELOAD": str(clock), "RUST_BACKTRACE": "1"}
     command = [str(program), "completion", "bash"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     frames = done.stderr.partition("stack backtrace:\n")[2]
