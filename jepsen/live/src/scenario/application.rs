@@ -40,6 +40,9 @@ pub struct Options {
     /// Require TLS and a client certificate, which CORACLE_CREDENTIALS then names
     #[arg(long)]
     pub tls: bool,
+    /// Use three nodes that choose their shards themselves; excludes the faults split and move
+    #[arg(long)]
+    pub default_cluster: bool,
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
@@ -65,6 +68,10 @@ pub fn run(options: &Options) -> Result<bool, String> {
     if let Some(harness) = options.supervise_for {
         std::process::exit(block_on(supervisor::supervise(harness, &options.command))?);
     }
+    if let Some(fault) = options.faults.iter().find(|fault| !options.allows(**fault)) {
+        let name = names([fault].into_iter());
+        return Err(format!("--default-cluster excludes the fault {name}: leave one of them out"));
+    }
     let seed = options.seed.unwrap_or_else(|| u64::from(rand::rng().random::<u32>()));
     in_directory("test", options.program.clone(), options.dir.as_deref(), async |operator| {
         steps(operator, options, seed).await
@@ -82,7 +89,8 @@ async fn steps(operator: Operator, options: &Options, seed: u64) -> Result<bool,
     let mut command = Supervised::start(&options.command, &cluster.variables())?;
     let (faults, mut timeline) = (options.chosen_faults(), Timeline::new());
     let calm = options.interval.map(Duration::from_secs);
-    let spaced = schedule(seed, &faults).map(|it| Step { calm: calm.unwrap_or(it.calm), ..it });
+    let spaced = schedule(seed, &faults, options.nodes())
+        .map(|it| Step { calm: calm.unwrap_or(it.calm), ..it });
     // Ctrl-C also reaches the command and the nodes, whose ends then mean nothing.
     let ended = tokio::select! {
         biased;
@@ -152,9 +160,21 @@ impl Options {
     fn chosen_faults(&self) -> BTreeSet<Fault> {
         match (self.no_faults, self.faults.is_empty()) {
             (true, _) => BTreeSet::new(),
-            (false, true) => Fault::value_variants().iter().copied().collect(),
+            (false, true) => {
+                Fault::value_variants().iter().copied().filter(|it| self.allows(*it)).collect()
+            }
             (false, false) => self.faults.iter().copied().collect(),
         }
+    }
+
+    /// A default cluster would undo a split, and has no node to which a replica can move.
+    fn allows(&self, fault: Fault) -> bool {
+        !(self.default_cluster && matches!(fault, Fault::Split | Fault::Move))
+    }
+
+    /// Returns the number of nodes: a shard's voters, and usually one to which a replica can move.
+    fn nodes(&self) -> usize {
+        if self.default_cluster { 3 } else { 4 }
     }
 
     /// Returns the line for a shell. It lacks `--dir`, because that directory is no longer empty.
@@ -167,6 +187,7 @@ impl Options {
         words.extend(self.interval.map(|seconds| format!("--interval {seconds}")));
         words.extend(self.settings.iter().map(|it| format!("--set {}", shell_word(it))));
         words.extend(self.tls.then(|| "--tls".to_owned()));
+        words.extend(self.default_cluster.then(|| "--default-cluster".to_owned()));
         if let Some(program) = &self.program {
             words.push(format!("--program {}", shell_word(&program.to_string_lossy())));
         }
@@ -201,8 +222,8 @@ mod tests {
     #[test]
     fn a_shell_splits_the_repeating_line_into_the_same_words() {
         let faults = ["--faults", "kill,lost-answers", "--interval", "180"];
-        let nodes = ["--set", "a=b c", "--set", "d=e", "--tls", "--program", "my programs/coracle"];
-        let flags = [&faults[..], &nodes[..]].concat();
+        let nodes = ["--set", "a=b c", "--set", "d=e", "--tls", "--default-cluster"];
+        let flags = [&faults[..], &nodes[..], &["--program", "my programs/coracle"]].concat();
         let command = ["--", "sh", "-c", "echo \"it's $HOME\"\nls *", "", "--tls"];
         let given = [&["test", "--dir", "logs"][..], &flags[..], &command[..]].concat();
         let line = Line::parse_from(given).options.repeating_line("a b/harness", 7);
@@ -210,6 +231,15 @@ mod tests {
         let split = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
         let wanted = [&["a b/harness", "test", "--seed", "7"][..], &flags[..], &command[..]];
         assert_eq!(String::from_utf8(split.stdout).unwrap(), wanted.concat().join("|") + "|");
+    }
+
+    #[test]
+    fn a_default_cluster_is_neither_split_nor_moved() {
+        let options = Line::parse_from(["test", "--default-cluster", "--", "true"]).options;
+        let all = "kill,pause,restart,lost-answers,doubled-writes,slow-links";
+        assert_eq!(names(options.chosen_faults().iter()), all);
+        let refusal = run(&Options { faults: vec![Fault::Kill, Fault::Move], ..options });
+        assert!(refusal.unwrap_err().contains("excludes the fault move"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
 use super::Options;
-use super::schedule::{Fault, NODES, Step};
+use super::schedule::{Fault, Step};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Setup, bootstrap};
 use crate::cluster::proxy::{FaultRates, Proxies};
@@ -42,7 +42,7 @@ pub(super) struct FaultyCluster {
     testbed: Testbed,
     relays: Vec<Relay>,
     /// The proxy to which each relay leads; `None` while its node is down.
-    targets: Arc<Mutex<[Option<SocketAddr>; NODES]>>,
+    targets: Arc<Mutex<Vec<Option<SocketAddr>>>>,
     proxies: Proxies,
     /// A client that dials the nodes themselves.
     direct: Client,
@@ -58,9 +58,10 @@ impl FaultyCluster {
         options: &Options,
         seed: u64,
     ) -> Result<FaultyCluster, String> {
-        let targets = Arc::new(Mutex::new([None::<SocketAddr>; NODES]));
+        let nodes = options.nodes();
+        let targets = Arc::new(Mutex::new(vec![None::<SocketAddr>; nodes]));
         let (mut relays, mut flags) = (Vec::new(), Vec::new());
-        for at in 0..NODES {
+        for at in 0..nodes {
             let targets = targets.clone();
             let relay = Relay::start_choosing(move || targets.lock()[at]).await;
             let relay = relay.map_err(|error| format!("start a relay: {error}"))?;
@@ -68,7 +69,7 @@ impl FaultyCluster {
             relays.push(relay);
         }
         let (has_tls, settings) = (options.tls, options.settings.clone());
-        let setup = Setup { nodes: NODES, settings, flags, stays_empty: true, ..Setup::default() };
+        let setup = Setup { nodes, settings, flags, stays_empty: true, ..Setup::default() };
         let testbed = Testbed::start(operator, setup, ()).await?;
         let nodes = testbed.cluster.addresses();
         let proxies = Proxies::start(&nodes, FaultRates::default(), seed).await?;
@@ -81,7 +82,7 @@ impl FaultyCluster {
         if has_tls {
             cluster.require_tls().await?;
         }
-        cluster.form().await?;
+        cluster.form(options.default_cluster).await?;
         Ok(cluster)
     }
 
@@ -91,15 +92,19 @@ impl FaultyCluster {
         operator.run("cert new 127.0.0.1").await?;
         operator.run("cert client app").await?;
         let tls = acceptor(&operator.file("node.pem")).map_err(|why| format!("node.pem: {why}"))?;
-        (0..NODES).for_each(|at| self.proxies.of_node(at).use_tls(tls.clone()));
+        (0..self.relays.len()).for_each(|at| self.proxies.of_node(at).use_tls(tls.clone()));
         Ok(())
     }
 
-    async fn form(&mut self) -> Result<(), String> {
-        bootstrap(&self.direct, Init { nodes: NODES as u32, shards: SHARDS, replicas: 3 }).await?;
-        for at in 0..NODES {
+    async fn form(&mut self, is_default: bool) -> Result<(), String> {
+        let (nodes, shards) = (self.relays.len(), if is_default { 0 } else { SHARDS });
+        bootstrap(&self.direct, Init { nodes: nodes as u32, shards, replicas: 3 }).await?;
+        for at in 0..nodes {
             self.connect(at);
             self.testbed.cluster.wait_ready(at).await?;
+        }
+        if is_default {
+            return Ok(());
         }
         // Only the schedule may move replicas and leaders.
         let disable = async || moves::disable_balancer(&self.direct).await;

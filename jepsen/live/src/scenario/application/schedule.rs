@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use coracle_jepsen_check::rng;
 
-/// The number of nodes: three for a shard's voters, and one to which a replica can move.
-pub(super) const NODES: usize = 4;
-
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, clap::ValueEnum)]
 pub enum Fault {
@@ -47,7 +44,11 @@ pub(super) struct Step {
 }
 
 /// Returns steps without end, or none if there are no faults.
-pub(super) fn schedule(seed: u64, faults: &BTreeSet<Fault>) -> impl Iterator<Item = Step> {
+pub(super) fn schedule(
+    seed: u64,
+    faults: &BTreeSet<Fault>,
+    nodes: usize,
+) -> impl Iterator<Item = Step> {
     let mut rng = rng::of(seed, "faults");
     let mut round: Vec<Fault> = Vec::new();
     std::iter::from_fn(move || {
@@ -60,7 +61,7 @@ pub(super) fn schedule(seed: u64, faults: &BTreeSet<Fault>) -> impl Iterator<Ite
             fault: round.remove(between(0, left as u64) as usize),
             calm: Duration::from_millis(between(500, 1_500)),
             lasts: Duration::from_millis(between(1_500, 3_000)),
-            node: between(0, NODES as u64 - 1) as usize,
+            node: between(0, nodes as u64 - 1) as usize,
             delay: Duration::from_millis(between(100, 500)),
             shard: between(0, u64::from(u16::MAX)) as usize,
         })
@@ -94,7 +95,7 @@ mod tests {
     #[test]
     fn a_seed_repeats_its_rounds_and_each_has_every_fault() {
         let all: BTreeSet<Fault> = Fault::value_variants().iter().copied().collect();
-        let steps = |seed| schedule(seed, &all).take(3 * all.len()).collect::<Vec<_>>();
+        let steps = |seed| schedule(seed, &all, 4).take(3 * all.len()).collect::<Vec<_>>();
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
         for round in steps(1).chunks(all.len()) {
@@ -105,7 +106,7 @@ mod tests {
     #[test]
     fn only_chosen_faults_are_drawn() {
         let only = BTreeSet::from([Fault::Pause]);
-        assert!(schedule(1, &only).take(5).map(|step| step.fault).eq([Fault::Pause; 5]));
-        assert_eq!(schedule(1, &BTreeSet::new()).next(), None);
+        assert!(schedule(1, &only, 4).take(5).map(|step| step.fault).eq([Fault::Pause; 5]));
+        assert_eq!(schedule(1, &BTreeSet::new(), 4).next(), None);
     }
 }
