@@ -152,6 +152,13 @@ impl FaultKind {
             Fault::Crash | Fault::Zone | Fault::Roll | Fault::Bits(_) | Fault::Reshape(_) => Ok(()),
         }
     }
+
+    /// Makes the running target read what the fault may have damaged, and returns whether that
+    /// failed. Unread damage could join a later fault, and cost a shard its majority.
+    pub(super) async fn expose_damage(&self, testbed: &Testbed, target: &Target) -> bool {
+        matches!(self.fault, Fault::Bits(FileKind::State))
+            && bit_flip::compact(testbed, target).await.is_err()
+    }
 }
 
 const fn kind(

@@ -42,7 +42,10 @@ pub(super) async fn inject(
         broken.extend(health::exit_reason(&mut testbed.cluster, at).filter(|_| !kind.may_exit));
     }
     health::start_all(&mut testbed.cluster)?;
-    let healthy = health::wait_healthy(&mut testbed.cluster, kind.may_exit).await;
+    let mut healthy = health::wait_healthy(&mut testbed.cluster, kind.may_exit).await;
+    if healthy.is_ok() && kind.expose_damage(testbed, &target).await {
+        healthy = health::wait_healthy(&mut testbed.cluster, kind.may_exit).await;
+    }
     broken.extend(healthy.err());
     broken.extend(wait_available(probes, (true, true), Instant::now()).await);
     let ended = Instant::now();

@@ -76,7 +76,7 @@ async fn replica(testbed: &Testbed, target: &Target) -> Result<PathBuf, String> 
 }
 
 /// Compacts the target's replica.
-async fn compact(testbed: &Testbed, target: &Target) -> Result<(), String> {
+pub(super) async fn compact(testbed: &Testbed, target: &Target) -> Result<(), String> {
     let address = testbed.cluster.address(target.at);
     let done = testbed.cluster.client().admin().compact_shard(address, target.shard).await;
     done.map(drop).map_err(|error| error.to_string())
