@@ -496,8 +496,7 @@ case "$command" in
     fi
     use_profile dev
     endpoints=$(demo_endpoints)
-    # Selecting the client turns its default feature on, so that the demo's build of it serves.
-    cargo build --locked --package=coracle-{python,client,features}
+    cargo build --locked --package=coracle-{python,features}
     prepare_poll
     exec env -u CORACLE_CREDENTIALS CORACLE_ENDPOINTS="$endpoints" PYTHONPATH="$PWD/client/python" \
       "$poll_python" -B -m uvicorn --app-dir docs/poll web:app "$@"

@@ -10,7 +10,7 @@ fn one_package_selects_the_features_of_the_workspace() {
     let missing = &selected(&["--workspace", "-e", "normal,build,dev"])
         - &selected(&["-p", "coracle-features", "-e", "normal,build"]);
     expect_none(
-        "only tests use these packages or features: add them to cli/features/Cargo.toml",
+        "a build of one crate lacks these packages or features: add them to cli/features/Cargo.toml",
         &Vec::from_iter(missing),
     );
 }
@@ -27,10 +27,11 @@ fn the_native_modules_lack_the_signals_of_tokio() {
     );
 }
 
-/// Returns each third-party package with its features.
+/// Returns each package with its features, except this one, on which nothing can depend.
 fn selected(selection: &[&str]) -> BTreeSet<String> {
     let tree = graph::cargo(&[&["tree", "--prefix", "none", "-f", "{p} {f}"], selection].concat());
-    let lines = tree.lines().filter(|line| !line.is_empty() && !line.starts_with(graph::PREFIX));
+    let own = env!("CARGO_PKG_NAME");
+    let lines = tree.lines().filter(|line| !line.is_empty() && !line.starts_with(own));
     let packages: BTreeSet<String> = lines.map(|line| line.replace(" (*)", "")).collect();
     assert!(packages.iter().any(|line| line.starts_with("tokio ")), "cargo tree printed {tree}");
     packages
