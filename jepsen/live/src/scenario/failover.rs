@@ -20,13 +20,11 @@ use crate::testbed::{Quantiles, Testbed, moves, until};
 const WRITERS_PER_SHARD: usize = 2;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
-/// The pause with `--coarse`.
-const COARSE_PAUSE: Duration = Duration::from_millis(200);
-
-/// A shard has recovered when it takes half as many writes in this time as just before the fault,
-/// or `RECOVERED_WRITES`. On a slow or busy machine, it never takes that many.
-const RECENT: Duration = Duration::from_millis(500);
+/// Number of recent writes that shows that a shard has recovered.
 const RECOVERED_WRITES: usize = 20;
+
+/// The pause with `--coarse`, with which one write shows that.
+const COARSE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Deadline for writes to resume, and for the victim to catch up; missing it ends the measurement.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(20);
@@ -121,9 +119,8 @@ async fn rounds(opts: &Options, testbed: &mut Testbed, ledger: &Ledger) -> Resul
         let shard = shards[round as usize % shards.len()];
         let (victim, led) = leader(&testbed.cluster, shard).await?;
         let began = Instant::now();
-        let before = ledger.since(shard.0, began - RECENT);
         inject(&mut testbed.cluster, victim, opts.how).await?;
-        let ended = recovered(ledger, shard, before, &led, began).await?;
+        let ended = recovered(opts, ledger, shard, &led, began).await?;
         let gap = ledger.longest_gap(shard.0, began, ended);
         let untouched = shards.iter().filter(|shard| !led.contains(shard));
         let untouched = untouched.map(|shard| ledger.longest_gap(shard.0, began, ended)).max();
@@ -179,24 +176,23 @@ async fn heal(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), 
     cluster.wait_restarted(at).await
 }
 
-/// Waits until `shard` is back at its rate, which was `before` writes in [`RECENT`], and each shard
-/// in `led` has taken a write.
+/// Waits until `shard` is back at its rate, and each shard in `led` has taken a write.
 async fn recovered(
+    opts: &Options,
     ledger: &Ledger,
     shard: ShardId,
-    before: usize,
     led: &[ShardId],
     began: Instant,
 ) -> Result<Instant, String> {
-    let writes = (before / 2).clamp(1, RECOVERED_WRITES);
+    let (writes, recent) = (if opts.coarse { 1 } else { RECOVERED_WRITES }, WINDOW / 4);
     sleep(WINDOW.saturating_sub(began.elapsed())).await;
     let what =
-        format!("shard {shard} takes {writes} writes in {RECENT:?}, and each of {led:?} one");
+        format!("shard {shard} takes {writes} writes in {recent:?}, and each of {led:?} one");
     until(&what, RECOVERY_DEADLINE - WINDOW, async || {
         let now = Instant::now();
         // The first answers after the fault may still be the old leader's.
-        let counts: Vec<usize> = led.iter().map(|it| ledger.since(it.0, began + RECENT)).collect();
-        if ledger.since(shard.0, now - RECENT) >= writes && !counts.contains(&0) {
+        let counts: Vec<usize> = led.iter().map(|it| ledger.since(it.0, began + recent)).collect();
+        if ledger.since(shard.0, now - recent) >= writes && !counts.contains(&0) {
             return Ok(now);
         }
         Err(format!(
