@@ -20,6 +20,9 @@ use crate::testbed::{Quantiles, Testbed, moves, until};
 const WRITERS_PER_SHARD: usize = 2;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
+/// Time over which a shard's writes are counted, before a fault and after it.
+const RECENT: Duration = Duration::from_millis(500);
+
 /// Number of recent writes that shows that a shard has recovered.
 const RECOVERED_WRITES: usize = 20;
 
@@ -118,14 +121,17 @@ async fn rounds(opts: &Options, testbed: &mut Testbed, ledger: &Ledger) -> Resul
         sleep(EMBARGO).await;
         let shard = shards[round as usize % shards.len()];
         let (victim, led) = leader(&testbed.cluster, shard).await?;
-        let began = Instant::now();
+        let recent_writes = || ledger.since(shard.0, Instant::now() - RECENT);
+        let (before, began) = (recent_writes(), Instant::now());
         inject(&mut testbed.cluster, victim, opts.how).await?;
-        let ended = recovered(opts, ledger, shard, &led, began).await?;
+        let ended = recovered(opts, ledger, shard, &led, began).await;
+        let rates = format!("{before} writes in {RECENT:?} before, and {} after", recent_writes());
+        let ended = ended.map_err(|why| format!("round {}, with {rates}: {why}", round + 1))?;
         let gap = ledger.longest_gap(shard.0, began, ended);
         let untouched = shards.iter().filter(|shard| !led.contains(shard));
         let untouched = untouched.map(|shard| ledger.longest_gap(shard.0, began, ended)).max();
         testbed.say(&format!(
-            "round {:>3}: n{} led shard {shard}; no write for {} ms, elsewhere for {} ms",
+            "round {:>3}: n{} led shard {shard}; no write for {} ms, elsewhere for {} ms; {rates}",
             round + 1,
             victim + 1,
             gap.as_millis(),
@@ -184,15 +190,15 @@ async fn recovered(
     led: &[ShardId],
     began: Instant,
 ) -> Result<Instant, String> {
-    let (writes, recent) = (if opts.coarse { 1 } else { RECOVERED_WRITES }, WINDOW / 4);
+    let writes = if opts.coarse { 1 } else { RECOVERED_WRITES };
     sleep(WINDOW.saturating_sub(began.elapsed())).await;
     let what =
-        format!("shard {shard} takes {writes} writes in {recent:?}, and each of {led:?} one");
+        format!("shard {shard} takes {writes} writes in {RECENT:?}, and each of {led:?} one");
     until(&what, RECOVERY_DEADLINE - WINDOW, async || {
         let now = Instant::now();
         // The first answers after the fault may still be the old leader's.
-        let counts: Vec<usize> = led.iter().map(|it| ledger.since(it.0, began + recent)).collect();
-        if ledger.since(shard.0, now - recent) >= writes && !counts.contains(&0) {
+        let counts: Vec<usize> = led.iter().map(|it| ledger.since(it.0, began + RECENT)).collect();
+        if ledger.since(shard.0, now - RECENT) >= writes && !counts.contains(&0) {
             return Ok(now);
         }
         Err(format!(
