@@ -20,6 +20,7 @@ const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
 /// An import becomes an ordinary write, unless its key has had one with a higher version.
 pub(super) struct FakeLoads {
+    cluster: FakeCluster,
     client: Client,
     bucket: Arc<dyn Bucket>,
     not_allowed: Error,
@@ -59,6 +60,7 @@ impl FakeLoads {
         bucket: Arc<dyn Bucket>,
     ) -> FakeLoads {
         FakeLoads {
+            cluster: cluster.clone(),
             client: client.clone(),
             bucket,
             not_allowed: error(cluster, client, "NOT_ALLOWED").await,
@@ -119,7 +121,8 @@ impl Cluster for FakeLoads {
                     continue;
                 }
                 *known = request.position;
-                let now_ms = keyspace.server_time_ms().unwrap();
+                // The client's estimate can be a millisecond ahead, which would shorten the TTL.
+                let now_ms = self.cluster.now_ms();
                 if record.deleted || (1..=now_ms).contains(&record.expires_at_ms) {
                     keyspace.delete(record.key).await?;
                 } else if record.expires_at_ms == 0 {

@@ -138,7 +138,7 @@ impl Fixture {
         let buckets = MemoryBuckets::default();
         let bucket = buckets.open(&BucketUrl::parse(URL).unwrap()).unwrap();
         Fixture {
-            now_ms: client.keyspace("default").server_time_ms().unwrap(),
+            now_ms: cluster.now_ms(),
             loads: Arc::new(FakeLoads::new(&cluster, &client, bucket.clone()).await),
             bucket,
             cluster,
